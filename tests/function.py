@@ -8,8 +8,11 @@ import tempfile
 import uuid
 from collections import deque
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
+
+from botocore.httpsession import DEFAULT_CA_BUNDLE
 
 from emulated_aws.aws import EmulatedAws
 from emulated_aws.server import Request
@@ -90,6 +93,7 @@ class Function:
             "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": "256",
             "AWS_LAMBDA_LOG_GROUP_NAME": f"/aws/lambda/{self.name}",
             "AWS_LAMBDA_LOG_STREAM_NAME": "tests",
+            "SSL_CERT_FILE": _one_certificate().name,
             **self._clock.environment(),
             **self.settings,
         }
@@ -197,6 +201,15 @@ def binary(name: str) -> Path:
     if not path.exists():
         raise FileNotFoundError(f"{path} doesn't exist; run `cargo build -p {name}`")
     return path
+
+
+@cache
+def _one_certificate() -> IO[str]:
+    """The SDK needs a root certificate, even without TLS. A debug build is slow to read all those of the system."""
+    first, end, _ = Path(DEFAULT_CA_BUNDLE).read_text().partition("-----END CERTIFICATE-----\n")
+    file = tempfile.NamedTemporaryFile("w", suffix=".pem")
+    print(first + end, file=file, flush=True)
+    return file
 
 
 def _threads(process_id: int) -> list[bytes]:
