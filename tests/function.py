@@ -150,8 +150,8 @@ class Function:
         if self._clock.waits_until() is None:
             return None
         # If no thread has run between two looks, all of them slept at the same time.
-        before = _threads(self._process.pid)
-        all_sleep = all(b"State:\tS" in thread for thread in before) and before == _threads(self._process.pid)
+        before = _sleeping_threads(self._process.pid)
+        all_sleep = before is not None and before == _sleeping_threads(self._process.pid)
         return self._clock.waits_until() if all_sleep else None
 
     def _time_out(self, invocation: Invocation) -> None:
@@ -212,10 +212,15 @@ def _one_certificate() -> IO[str]:
     return file
 
 
-def _threads(process_id: int) -> list[bytes]:
-    """The state of each thread, and how often it has run. Empty if the process has ended."""
-    tasks = Path(f"/proc/{process_id}/task")
+def _sleeping_threads(process_id: int) -> list[bytes] | None:
+    """The status of each thread, which says how often it has run. None unless all of them sleep."""
+    tasks, statuses = f"/proc/{process_id}/task", []
     try:
-        return [(task / "status").read_bytes() for task in tasks.iterdir()]
+        for task in os.listdir(tasks):
+            with open(f"{tasks}/{task}/status", "rb", buffering=0) as status:
+                statuses.append(status.read())
+            if b"State:\tS" not in statuses[-1]:
+                return None
     except OSError:  # the process or a thread has just ended
-        return []
+        return None
+    return statuses
