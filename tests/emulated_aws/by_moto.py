@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from moto.autoscaling.responses import AutoScalingResponse
+from moto.core import responses
 from moto.core.request import Request
 from moto.dynamodb.responses import DynamoHandler
 from moto.ec2.responses import EC2Response
@@ -27,6 +28,8 @@ _RESPONSES = {
     "sns": SNSResponse,
     "sts": TokenResponse,
 }
+# moto would inspect all methods of a service for each call.
+responses.method_names_from_class = cache(responses.method_names_from_class)
 
 
 def answer_by_moto(call: Call) -> Answer:

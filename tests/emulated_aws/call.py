@@ -97,7 +97,7 @@ def read_call(request: Request, at: datetime) -> Call:
     access_key_id, region, service = signed.groups()
     if target := request.headers.get("x-amz-target"):
         operation = target.rpartition(".")[2]
-    elif action := re.match(rb"(?:.*&)?Action=(\w+)", request.body):
+    elif request.method == "POST" and (action := re.match(rb"(?:.*&)?Action=(\w+)", request.body)):
         operation = action[1].decode()
     else:
         operation = _match_path(service, request)[0]
