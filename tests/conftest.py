@@ -74,6 +74,7 @@ Failures:
 Anything else: aws.boto("ec2") is a boto3 client; aws.ec2 is moto's state (volumes, snapshots and tags by id).
 """
 
+import gc
 import itertools
 import json
 import os
@@ -93,6 +94,11 @@ from restore_rules import RestoreRules
 
 STAGES_ON_THE_WAY = ("reading", "creating_volumes", "replacing_masters", "starting_etcd")
 SCHEDULED_EVENT = json.loads((ROOT / "events/converge/scheduler.json").read_text())
+
+# The garbage collectors of Python and of Terraform would go through the large models of AWS again and again.
+gc.freeze()
+gc.set_threshold(50_000)
+os.environ.setdefault("GOGC", "400")
 
 
 class Aws(EmulatedAws):
@@ -204,6 +210,11 @@ class Aws(EmulatedAws):
 
 def _is_over(answer: dict[str, Any]) -> bool:
     return answer.get("stage") not in STAGES_ON_THE_WAY or answer.get("problem") is not None
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """The slow tests of the deployment come first. Then one worker gets all of them, and prepares them only once."""
+    items.sort(key=lambda item: item.path.name not in ("test_template.py", "test_terraform.py"))
 
 
 @pytest.fixture(scope="session")
