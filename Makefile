@@ -10,6 +10,8 @@ SHELL := bash
 CARGO_FLAGS := --locked --workspace --all-targets
 FUNCTIONS := converge audit restore undelete
 PYTHON := .venv/bin/python
+# pip doesn't compile the packages. If Python couldn't keep its byte code either, each test process would compile moto again.
+unexport PYTHONDONTWRITEBYTECODE
 # SAM has its own virtual environment, because it needs other versions than the emulated AWS. It must not send
 # telemetry, and needs a Region.
 SAM_ENVIRONMENT := SAM_CLI_TELEMETRY=0 AWS_DEFAULT_REGION=eu-west-2 PATH="$(CURDIR)/.venv-sam/bin:$$PATH"
