@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import tempfile
+import textwrap
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -17,11 +18,14 @@ from botocore import xform_name
 
 from function import ROOT, FunctionError
 
-# Each command sends the number of its arguments and the arguments, and reads one line.
+# The AWS CLI has its own names for some parameters of the API.
+_RENAMED = {("subscribe", "Endpoint"): "notification-endpoint"}
+
+# Each command sends the number of its arguments and the arguments, and reads the answer. A zero byte ends each of them.
 _STAND_INS = r"""
 call() {
     printf '%s\0' "$#" "$@" >&"$COMMANDS"
-    IFS= read -r answer <&"$ANSWERS"
+    IFS= read -r -d '' answer <&"$ANSWERS"
     printf '%s\n' "$answer"
 }
 aws() { call aws "$@"; }
@@ -30,10 +34,18 @@ date() { call date "$@"; }
 """
 
 
+def blocks(page: str, heading: str = "", language: str = "sh") -> list[str]:
+    """The code blocks on a page such as docs/deploy.md, or in one of its sections."""
+    text = (ROOT / page).read_text()
+    if heading:
+        text = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return [textwrap.dedent(block) for block in re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)]
+
+
 def runbook_functions(cluster: str) -> str:
     """The shell functions in docs/runbook.md, for this cluster."""
-    functions = re.search(r"^invoke\(\) \{.*?^\}\n(?=```)", (ROOT / "docs/runbook.md").read_text(), re.DOTALL | re.MULTILINE)
-    return f"CLUSTER={cluster}\n{functions[0]}"
+    _, functions = blocks("docs/runbook.md", "1. Set up your shell")
+    return f"CLUSTER={cluster}\n{functions}"
 
 
 def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str:
@@ -55,12 +67,12 @@ def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str
             command, *arguments = [_read_word(reader) for _ in range(int(count))]
             if command == "sleep":
                 aws.advance(seconds=float(arguments[0]))
-                print(file=writer, flush=True)
+                answer = ""
             elif command == "date":
-                print(f"{aws.now:%H:%M:%S}", file=writer, flush=True)
+                answer = f"{aws.now:%H:%M:%S}"
             else:
-                call = _invoke if arguments[:2] == ["lambda", "invoke"] else _call
-                print(call(aws, arguments), file=writer, flush=True)
+                answer = {"lambda invoke": _invoke, "s3 ls": _list}.get(" ".join(arguments[:2]), _call)(aws, arguments)
+            print(answer, end="\0", file=writer, flush=True)
         output.seek(0)
         printed = output.read()
         if process.wait():
@@ -89,12 +101,23 @@ def _invoke(aws: Any, arguments: list[str]) -> str:
     return json.dumps(result)
 
 
+def _list(aws: Any, arguments: list[str]) -> str:
+    """`aws s3 ls --recursive`."""
+    option, url = arguments[2:]
+    assert option == "--recursive"
+    bucket, _, prefix = url.removeprefix("s3://").partition("/")
+    files = aws.boto("s3").list_objects_v2(Bucket=bucket, Prefix=prefix)["Contents"]
+    return "\n".join(f"{file['LastModified']:%F %T} {file['Size']:10} {file['Key']}" for file in files)
+
+
 def _call(aws: Any, arguments: list[str]) -> str:
     """Any other command. Its options are named like the parameters of the API, and have JSON, words or no value."""
-    client = aws.boto(arguments[0])
+    client = aws.boto(arguments[0].replace("s3api", "s3"))
     operation = arguments[1].replace("-", "_")
     shape = client.meta.service_model.operation_model(client.meta.method_to_api_mapping[operation]).input_shape
-    members = {xform_name(name, "-"): (name, member.type_name) for name, member in shape.members.items()}
+    members = {
+        _RENAMED.get((operation, name), xform_name(name, "-")): (name, member.type_name) for name, member in shape.members.items()
+    }
     words: dict[str, list[str]] = {}
     for argument in arguments[2:]:
         if argument.startswith("--"):
@@ -102,7 +125,8 @@ def _call(aws: Any, arguments: list[str]) -> str:
         else:
             values.append(argument)
     assert words.pop("region", [aws.region]) == [aws.region]
-    words.pop("max-items", None)
+    if client.can_paginate(operation):
+        words.pop("max-items", None)
     parameters = {}
     for option, values in words.items():
         name, kind = members[option.removeprefix("no-")]
@@ -111,9 +135,13 @@ def _call(aws: Any, arguments: list[str]) -> str:
             parameters[name] = is_set if kind == "boolean" else {"Value": is_set}
         elif values[0].startswith("Key="):
             parameters[name] = [dict(pair.split("=") for pair in value.split(",")) for value in values]
+        elif option == "filters":
+            filters = [value.removeprefix("Name=").split(",Values=") for value in values]
+            parameters[name] = [{"Name": key, "Values": wanted.split(",")} for key, wanted in filters]
         elif values[0][0] in "[{":
             parameters[name] = json.loads(values[0])
         else:
             parameters[name] = values if kind == "list" else values[0]
-    getattr(client, operation)(**parameters)
-    return "{}"
+    answer = getattr(client, operation)(**parameters)
+    del answer["ResponseMetadata"]
+    return json.dumps(answer, default=str)

@@ -10,6 +10,8 @@ from threading import Event
 from typing import Any
 
 from moto.cloudformation import parsing
+from moto.cloudformation.responses import CloudFormationResponse
+from moto.core.responses import EmptyResult
 from moto.iam.models import Role, iam_backends
 from moto.server import ThreadedMotoServer
 
@@ -37,6 +39,9 @@ def create_role(name: str, resource: dict[str, Any], account_id: str, region: st
 
 parsing.clean_json = clean_json
 Role.create_from_cloudformation_json = create_role
+# moto can't update roles and functions. So an update of a stack only changes its template and its parameters.
+parsing.parse_and_update_resource = lambda name, _, resources, *more, **options: resources[name]
+CloudFormationResponse.activate_organizations_access = lambda _: EmptyResult()
 
 if __name__ == "__main__":
     server = ThreadedMotoServer("127.0.0.1", port=0, verbose=False)

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from bash import blocks
 from conftest import SCHEDULED_EVENT
 from function import ROOT, FunctionError
 from restore_rules import run_commands
@@ -252,10 +253,10 @@ def test_the_commands_on_the_page_on_costs_find_and_delete_what_is_left(aws):
     old = cluster.volumes["main/a"]
     [root] = aws.ec2.volumes.keys() - {old}
     aws.restore({"cluster": cluster.name})
-    page = (ROOT / "docs/security-and-costs.md").read_text().replace("vol-0123456789abcdef0", old)
+    pasted = [block.replace("vol-0123456789abcdef0", old) for block in blocks("docs/security-and-costs.md")]
     replaced, _, written, without_volume = [
         subprocess.check_output([shutil.which("zsh") or "bash", "-c", block], env=aws.environment_of("person"), text=True)
-        for block in re.findall(r"^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+        for block in pasted
     ]
     assert replaced.split() == [old, "20", cluster.name]
     assert old not in aws.ec2.volumes and not snapshots_of(aws, old, since="")

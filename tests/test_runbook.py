@@ -1,30 +1,29 @@
 """Tests the shell functions with which people restore clusters."""
 
 import re
-import shutil
 from pathlib import Path
 
-import pytest
-
-from bash import run_bash, runbook_functions
+from bash import blocks, run_bash, runbook_functions
 from restore_rules import assert_runs_on
 
 
-@pytest.mark.parametrize("shell", ["bash", "zsh"])
 def test_restore_shows_a_plan_and_the_progress(aws, tmp_path, shell):
-    if not shutil.which(shell):
-        pytest.skip(f"{shell} isn't installed")
     cluster = aws.cluster()
+    older = cluster.back_up()["main/c"]
+    before_the_mistake = f"{aws.now:%FT%TZ}"
+    aws.advance(hours=1)
     cluster.back_up()
-    functions = runbook_functions(cluster.name)
+    functions = "".join(blocks("docs/runbook.md", "1. Set up your shell"))
+    restore, restore_older, follow = blocks("docs/runbook.md", "2. Restore")
 
-    refused = run_bash(aws, f"{functions}\nrestore || true", shell, typed="yes\n")
-    assert "Nothing has been changed." in refused
+    restore_older = restore_older.replace("2026-11-21T06:04:11Z", before_the_mistake)
+    refused = run_bash(aws, f"{functions}{restore_older}true", shell, typed="yes\n")
+    assert older in refused and "Nothing has been changed." in refused
     assert not [call for call in aws.calls if call.operation == "CreateVolume"]
 
     functions = _lose_calls(tmp_path, "2|5|7|9|[1-9][13579]") + functions
     with aws.schedule():
-        printed = run_bash(aws, f"{functions}\nrestore", shell, typed=f"{cluster.name}\n")
+        printed = run_bash(aws, functions + restore, shell, typed=f"{cluster.name}\n")
     assert "Trying again." in printed
     progress = re.findall("^Now: .*", printed, re.MULTILINE)
     assert 4 < len(progress) < 12
@@ -33,7 +32,7 @@ def test_restore_shows_a_plan_and_the_progress(aws, tmp_path, shell):
     restore_id = re.search(r"The restore (r-\w+) of \S+ is done", printed)[1]
     assert_runs_on(aws, cluster, {})
 
-    again = run_bash(aws, f"{functions}\nfollow {restore_id}", shell)
+    again = run_bash(aws, functions + follow.replace("r-1f2e3d4c5b6a", restore_id), shell)
     assert f"The restore {restore_id} of {cluster.name} is done." in again
 
 

@@ -14,6 +14,7 @@ from zipfile import ZipFile
 import boto3
 import pytest
 
+from bash import blocks
 from fleet import kops_fleets
 from function import ROOT, FunctionError
 
@@ -24,6 +25,7 @@ TRUST_IN_EC2 = json.dumps(
         "Statement": [{"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"Service": "ec2.amazonaws.com"}}],
     }
 )
+DEPLOY = "docs/deploy.md"
 STATE_STORE = "my-kops-state"
 FUNCTIONS = ["converge", "audit", "restore", "undelete"]
 
@@ -212,7 +214,7 @@ def test_an_existing_role_may_have_a_path(aws, functions):
 @pytest.mark.skipif(not shutil.which("terraform"), reason="Terraform isn't installed")
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
-    [module] = blocks("terraform", "Deploy with Terraform")
+    [module] = blocks(DEPLOY, "Deploy with Terraform", "terraform")
     (tmp_path / "main.tf").write_text(module.replace("}", "  retain_count = 20\n}"))
     init = ["terraform", "init", "-no-color"]
     initialized = subprocess.run(init, cwd=tmp_path, env=cloudformation.environment, capture_output=True, text=True)
@@ -238,30 +240,68 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     assert all(variable.replace("_", "") == parameter.lower() for parameter, variable in variables)
 
 
-@pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
-@pytest.mark.parametrize("shell", ["bash", "zsh"])
-def test_the_commands_in_the_documentation_deploy_a_release(cloudformation, shell):
-    if not shutil.which(shell):
-        pytest.skip(f"{shell} isn't installed")
-    _, *create_stack = blocks("sh", "Create the stack")  # the first one unpacks the archive
-    cloudformation.run(shell, "-ec", "\n".join(create_stack), folder=cloudformation.release)
+@pytest.fixture
+def paste(cloudformation: CloudFormation, tmp_path: Path) -> Callable[..., None]:
+    """Runs code blocks in bash with the real AWS CLI, in a folder with the archive of a release.
+
+    The CLI is slow. So zsh only gets the same answers again, and fails if it gives the CLI other arguments.
+    """
+    if not shutil.which("aws"):
+        pytest.skip("the AWS CLI isn't installed")
+    release = shutil.copytree(cloudformation.release, tmp_path / "dist/etcd-backup")
+    shutil.make_archive(str(tmp_path / "etcd-backup"), "gztar", release.parent, release.name)
+    answer = f"""{tmp_path}/"$(printf '%s\\n' "$@" | cksum)\""""
+
+    def run(*pasted: str) -> None:
+        for shell, cli in {"bash": f'command aws "$@" | tee {answer}', "zsh": f"cat {answer}"}.items():
+            if shutil.which(shell):
+                script = "".join([f"aws() {{ {cli}; }}\n", *pasted])
+                cloudformation.run(shell, "-e", "-o", "pipefail", "-c", script, folder=tmp_path)
+
+    return run
+
+
+def test_the_commands_in_the_documentation_create_update_and_remove_a_stack(cloudformation, paste, tmp_path):
+    paste(*blocks(DEPLOY, "Create the stack"))
     assert cloudformation.settings()["audit"]["STATE_STORE"] == "s3://my-kops-state"
 
-    cloudformation.reset()
-    organizations = cloudformation.boto("organizations")
+    update, _, remove = blocks(DEPLOY, "Update and remove")
+    write_next_release(tmp_path / "etcd-backup")
+    paste("cd etcd-backup\n", update)
+    [stack] = cloudformation.boto("cloudformation").describe_stacks()["Stacks"]
+    assert stack["StackStatus"] == "UPDATE_COMPLETE"
+    assert {"ParameterKey": "StateStore", "ParameterValue": "s3://my-kops-state"} in stack["Parameters"]
+
+    paste(remove)
+    assert cloudformation.settings() == {}
+
+
+def test_the_commands_in_the_documentation_create_and_update_a_stack_set(cloudformation, paste, tmp_path):
+    organizations, stack_sets = cloudformation.boto("organizations"), cloudformation.boto("cloudformation")
     organizations.create_organization(FeatureSet="ALL")
     account = organizations.create_account(AccountName="staging", Email="aws@mycompany.tld")["CreateAccountStatus"]
-    _, *create_stack_set = blocks("sh", "Deploy to several accounts")  # the first one isn't emulated
-    commands = "\n".join(create_stack_set).replace("222222222222", account["AccountId"])
-    cloudformation.run(shell, "-ec", commands, folder=cloudformation.release)
-    stacks = cloudformation.boto("cloudformation").list_stack_instances(StackSetName="etcd-backup")["Summaries"]
+    unpack = blocks(DEPLOY, "Create the stack")[0]
+    paste(unpack, "".join(blocks(DEPLOY, "Deploy to several accounts")).replace("222222222222", account["AccountId"]))
+    stacks = stack_sets.list_stack_instances(StackSetName="etcd-backup")["Summaries"]
     assert account["AccountId"] in [stack["Account"] for stack in stacks]
     [topic] = cloudformation.boto("sns").list_topics()["Topics"]
     assert cloudformation.settings()["audit"]["ALERT_TOPIC_ARN"] == topic["TopicArn"]
 
+    before = stack_sets.describe_stack_set(StackSetName="etcd-backup")["StackSet"]
+    write_next_release(tmp_path / "etcd-backup")
+    paste("cd etcd-backup\n", blocks(DEPLOY, "Update and remove")[1])
+    after = stack_sets.describe_stack_set(StackSetName="etcd-backup")["StackSet"]
+    assert "The next release" in after["TemplateBody"]
+    assert after["Parameters"] == before["Parameters"]
 
-def blocks(language: str, heading: str) -> list[str]:
-    """The code blocks in a section of docs/deploy.md."""
-    text = (ROOT / "docs/deploy.md").read_text()
-    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+
+def write_next_release(folder: Path) -> None:
+    template = json.loads((folder / "template.json").read_text())
+    (folder / "template.json").write_text(json.dumps({**template, "Description": "The next release"}))
+
+
+def test_the_command_in_the_documentation_creates_a_bucket_for_terraform(cloudformation, paste):
+    paste(*blocks(DEPLOY, "Deploy with Terraform"))
+    [module] = blocks(DEPLOY, "Deploy with Terraform", "terraform")
+    bucket = re.search(r'code_bucket = "(.*)"', module)[1]
+    assert cloudformation.boto("s3").get_bucket_location(Bucket=bucket)["LocationConstraint"] == "eu-west-2"

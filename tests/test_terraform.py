@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-RESOURCES = ["aws_dlm_lifecycle_policy.etcd", "aws_iam_role.dlm", "aws_iam_policy.dlm", "aws_iam_role_policy_attachment.dlm"]
+from bash import blocks, run_bash, runbook_functions
 
 
 def start_terraform(aws: Any, directory: Path) -> Callable[..., None]:
@@ -45,9 +45,9 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     assert "retain_rule.count: 7 → 14" in plan["text"]
     terraform("plan", "-detailed-exitcode")
 
-    terraform("state", "rm", *RESOURCES)
-    answer = aws.invoke("converge", {"action": "apply"})
-    assert (answer["policy_id"], answer["changes"]) == (policy.id, plan["changes"])
+    [hand_over] = blocks("docs/migrate-from-terraform.md", "3. Hand over the resources")
+    printed = run_bash(aws, f"cd {tmp_path}\n{runbook_functions('')}{hand_over}")
+    assert "retain_rule.count: 7 → 14" in printed and [*aws.policies] == [policy.id]
     (tmp_path / "backup.tf").unlink()
     terraform("plan", "-detailed-exitcode")
 

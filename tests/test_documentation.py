@@ -1,0 +1,132 @@
+"""Runs the code blocks of the documentation as they are printed.
+
+Those that deploy are in test_template.py, those of the runbook in test_runbook.py, and those on costs in test_audit.py.
+"""
+
+import json
+import re
+import subprocess
+
+import pytest
+
+from bash import blocks, run_bash, runbook_functions
+from function import ROOT
+from images import kubernetes_objects, put_on
+
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
+ALL_BLOCKS = [block for page in PAGES for block in blocks(page)]
+# The options that these programs have both on Linux and on macOS. `sed -i`, for example, differs.
+PORTABLE_OPTIONS = {
+    "base64": "",
+    "comm": "123",
+    "date": "u",
+    "echo": "",
+    "grep": "Eciqv",
+    "head": "n",
+    "readlink": "",
+    "sed": "Een",
+    "sort": "nru",
+    "stat": "",
+    "tail": "n",
+    "tar": "fxz",
+    "xargs": "n",
+}
+# Upper and lower case, associative arrays and so on. macOS has bash 3.2.
+ONLY_IN_NEWER_BASH = r"\$\{\w+(\^|,|@)|\b(declare|local) -[An]|\b(mapfile|readarray)\b|\|&|&>>"
+
+
+def test_every_block_is_valid(shell):
+    for block in ALL_BLOCKS:
+        subprocess.run([shell, "-n", "-c", block], check=True)
+
+
+def test_every_block_can_be_pasted_on_macos():
+    assert len(ALL_BLOCKS) > 30
+    for block in ALL_BLOCKS:
+        unquoted = re.sub(r"""'[^']*'|"[^"]*\"""", "quoted", block)
+        assert not re.search(r"(^|\s)#", unquoted), f"an interactive zsh doesn't know comments:\n{block}"
+        assert not re.search(ONLY_IN_NEWER_BASH, block), block
+        for text in (block, unquoted):
+            for program, words in re.findall(rf"(?<![\w.-])({'|'.join(PORTABLE_OPTIONS)}) ([^|;&)'\"\n]*)", text):
+                options = "".join(re.findall(r"(?:^| )-(\S+)", words))
+                assert {*options} <= {*PORTABLE_OPTIONS[program]}, f"{program} {words}"
+        assert not re.search(r"%N|\bsed .*\\[sSwWb+?|]|\b(tac|timeout|sha256sum) ", block.replace("-timeout", "")), block
+
+
+def test_all_copies_of_invoke_are_the_same():
+    first, *others = re.findall(r"^invoke\(\) \{.*?^\}", "".join(ALL_BLOCKS), re.MULTILINE | re.DOTALL)
+    assert {*others} == {first}
+
+
+@pytest.fixture
+def cluster(aws):
+    """A cluster of which only kops has made backups."""
+    cluster = aws.cluster(masters=1)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    return cluster
+
+
+def test_the_first_plans_work_right_after_the_deployment(aws, cluster, shell):
+    aws.invoke("converge", {})
+    invoke, *first_plans = blocks("docs/deploy.md", "Look at the first plans")
+    pasted = first_plans + blocks("docs/deploy.md", "Take a backup now")
+    audit, restore, converge, backup = [run_bash(aws, invoke + block, shell) for block in pasted]
+    assert audit.startswith("OK") and cluster.name in audit
+    assert restore.startswith("Plan r-")
+    assert converge == "Nothing to change.\n"
+    assert re.search(r"main/a: (snap-\w+)", backup)[1] in aws.ec2.snapshots
+
+
+def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
+    """test_terraform.py does this with the real Terraform."""
+    policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
+    policy.tags.clear()
+    policy.state = "DISABLED"
+    plan, hand_over = [runbook_functions("") + block for block in blocks("docs/migrate-from-terraform.md")]
+    assert "DISABLED → ENABLED" in run_bash(aws, plan, shell)
+    with pytest.raises(subprocess.CalledProcessError):
+        run_bash(aws, "terraform() { false; }\n" + hand_over, shell)
+    assert policy.state == "DISABLED"
+    run_bash(aws, "terraform() { true; }\n" + hand_over, shell)
+    assert policy.state == "ENABLED"
+
+
+ETCD_CLUSTERS = [{"name": "events", "version": "3.5.21"}, {"name": "main", "version": "3.6.5"}]
+# Of the commands that run in a pod, only the one for the status has an answer. The others are printed.
+KOPS_AND_KUBECTL = f"""
+kops() {{ echo '{json.dumps({"kind": "Cluster", "spec": {"etcdClusters": ETCD_CLUSTERS}})}'; }}
+kubectl() {{
+  case "$*" in
+    *"get pods"*) printf 'pod/%s\\n' etcd-manager-main-i-0old etcd-manager-main-i-0new etcd-manager-events-i-0new coredns-1 ;;
+    *"endpoint status --write-out json") echo '[{{"Endpoint":"https://127.0.0.1:4001","Status":{{"header":{{"revision":389}}}}}}]' ;;
+    *) echo "$@" ;;
+  esac
+}}
+"""
+
+
+def test_the_commands_for_smaller_problems(aws, cluster, shell):
+    audit, etcdctl, free_space, list_files = blocks("docs/problems.md")
+    audit, freed, files = [
+        run_bash(aws, runbook_functions(cluster.name) + KOPS_AND_KUBECTL + block, shell)
+        for block in (audit, etcdctl + free_space, list_files)
+    ]
+    assert "CRITICAL policy_missing" in audit
+    in_pod = r"exec pod/etcd-manager-main-i-0new -- /opt/etcd-v3\.6\.5/etcdctl .* --key /rootfs/\S+ (.*)"
+    assert re.findall(in_pod, freed) == ["compact 389", "defrag --cluster --command-timeout 60s", "alarm disarm"]
+    assert re.findall(r"/control/(.*)", files) == ["etcd-cluster-created", "etcd-cluster-spec"]
+
+
+def test_deleted_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster = aws.cluster(masters=1)
+    put_on(aws, cluster, {"main/a": kubernetes_objects("before")})
+    snapshots = cluster.back_up()
+    [find_objects] = blocks("docs/undelete.md", "Find the objects")
+    assert "Deployment" in run_bash(aws, find_objects, shell)
+    assert json.loads((tmp_path / "answer.json").read_text())["objects"]
+    assert "ClusterNotFound: " in run_bash(aws, find_objects.replace(cluster.name, "typo"), shell)
+
+    find_snapshots = blocks("docs/undelete.md", "Bring the data of volumes back")[0]
+    printed = run_bash(aws, find_snapshots.replace("vol-0123456789abcdef0", cluster.volumes["events/a"]), shell)
+    assert re.findall(r"snap-\w+", printed) == [snapshots["events/a"]]
