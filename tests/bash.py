@@ -8,6 +8,7 @@ Use it in `with aws.schedule():` if the script waits for a restore.
 import json
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 import textwrap
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from botocore import xform_name
+from moto.s3.models import s3_backends
 
 from function import ROOT, FunctionError
 
@@ -80,6 +82,24 @@ def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str
         return printed
 
 
+def run_with_real_cli(script: str, environment: dict[str, str], folder: Path | None = None) -> str:
+    """Runs a script in bash with the real AWS CLI, and returns what it prints.
+
+    The CLI is slow. So zsh only gets the same answers again. It fails if it gives the CLI other arguments, or prints
+    something else.
+    """
+    with tempfile.TemporaryDirectory() as answers:
+        answer = f"""{answers}/"$(printf '%s\\n' "$@" | cksum)\""""
+        [printed] = {
+            subprocess.check_output(
+                [shell, "-e", "-o", "pipefail", "-c", f"aws() {{ {cli}; }}\n{script}"], cwd=folder, env=environment, text=True
+            )
+            for shell, cli in {"bash": f'command aws "$@" | tee {answer}', "zsh": f"cat {answer}"}.items()
+            if shutil.which(shell)
+        }
+        return printed
+
+
 def _read_word(reader: BinaryIO) -> str:
     """Reads up to the next zero byte."""
     return b"".join(iter(lambda: reader.read(1).strip(b"\0"), b"")).decode()
@@ -142,6 +162,8 @@ def _call(aws: Any, arguments: list[str]) -> str:
             parameters[name] = json.loads(values[0])
         else:
             parameters[name] = values if kind == "list" else values[0]
+    if arguments[0] == "s3api":  # the CLI finds the Region of a bucket
+        client = aws.boto("s3", s3_backends[aws.account]["aws"].buckets[parameters["Bucket"]].region_name)
     answer = getattr(client, operation)(**parameters)
     del answer["ResponseMetadata"]
     return json.dumps(answer, default=str)

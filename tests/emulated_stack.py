@@ -41,6 +41,8 @@ parsing.clean_json = clean_json
 Role.create_from_cloudformation_json = create_role
 # moto can't update roles and functions. So an update of a stack only changes its template and its parameters.
 parsing.parse_and_update_resource = lambda name, _, resources, *more, **options: resources[name]
+# moto deletes a role without detaching its policies first, and then refuses that.
+Role.delete = lambda role, account_id, region: iam_backends[account_id]["aws"].roles.pop(role.id)
 CloudFormationResponse.activate_organizations_access = lambda _: EmptyResult()
 
 if __name__ == "__main__":

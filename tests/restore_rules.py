@@ -1,5 +1,6 @@
 """Rules that every restore must follow, even if something goes wrong."""
 
+import json
 import re
 from datetime import datetime
 from typing import Any
@@ -74,10 +75,23 @@ class RestoreRules:
 
 
 def run_commands(aws: Any, message: str, beginning: str = "aws ") -> str:
-    """Pastes those lines of a message into a shell that begin like this. Returns what they print."""
+    """Pastes those lines of a message into a shell that begin like this. Returns what they print.
+
+    `kubectl` only prints its arguments.
+    """
     commands = re.findall(f"^(?:{beginning}).*", message, re.MULTILINE)
     assert commands, message
-    return run_bash(aws, "\n".join(["set -e", runbook_functions(""), *commands]))
+    printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', runbook_functions(""), *commands]))
+    assert not re.search("^InvalidEvent: ", printed, re.MULTILINE), printed
+    return printed
+
+
+def invoke_offered(aws: Any, message: str) -> Any:
+    """Pastes the first line of a message that begins with `invoke`. Returns the whole answer, and not only its text."""
+    command = re.search("^invoke .*", message, re.MULTILINE)[0]
+    answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, f"{runbook_functions('')}jq() {{ cat; }}\n{command}"))
+    assert "errorType" not in answer, answer
+    return answer
 
 
 def volumes_of(answer: dict[str, Any], which: str = "new_volume_id") -> dict[str, str | None]:
