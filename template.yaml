@@ -496,7 +496,9 @@ Resources:
   FindingsCritical:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: The latest audit has critical findings. Its message, or invoke audit '{}', says what to do.
+      AlarmDescription: |-
+        The latest audit has critical findings. Its message says what to do, and so does this command:
+        invoke audit '{}'
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       OKActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       Namespace: EtcdBackup

@@ -14,9 +14,10 @@ from zipfile import ZipFile
 import boto3
 import pytest
 
-from bash import blocks
+from bash import blocks, run_with_real_cli
 from fleet import kops_fleets
 from function import ROOT, FunctionError
+from restore_rules import run_commands
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
 TRUST_IN_EC2 = json.dumps(
@@ -211,6 +212,44 @@ def test_an_existing_role_may_have_a_path(aws, functions):
     assert converge.invoke({"action": "apply"})["role_arn"].endswith(":role/service-role/dlm-lifecycle-role")
 
 
+def test_an_alarm_tells_the_topic_when_critical_findings_begin_and_end(aws, release):
+    """PagerDuty only understands alarms."""
+    template = json.loads((release / "template.json").read_text())
+    alarm = template["Resources"]["FindingsCritical"]["Properties"]
+    assert alarm["AlarmActions"] == alarm["OKActions"] == [template["Outputs"]["AlertTopic"]["Value"]]
+    assert (alarm["ComparisonOperator"], alarm["TreatMissingData"]) == ("GreaterThanThreshold", "ignore")
+
+    aws.cluster(masters=1)
+    assert "CRITICAL policy_missing" in run_commands(aws, alarm["AlarmDescription"], "invoke ")
+    aws.invoke("converge", {})
+    aws.invoke("audit", {})
+    values = [
+        logged[alarm["MetricName"]]
+        for logged in map(json.loads, re.findall('^{.*"_aws".*', aws.logs("audit"), re.MULTILINE))
+        for metrics in logged["_aws"]["CloudWatchMetrics"]
+        if (metrics["Namespace"], metrics["Dimensions"]) == (alarm["Namespace"], [alarm.get("Dimensions", [])])
+        and {"Name": alarm["MetricName"]} in metrics["Metrics"]
+    ]
+    assert [value > alarm["Threshold"] for value in values] == [True, False]
+
+
+def test_alerts_may_go_to_a_topic_with_a_customer_managed_key(cloudformation):
+    for name in FUNCTIONS:
+        cloudformation.boto("s3").put_object(Bucket="my-code-eu-west-2", Key=f"etcd-backup/{name}.zip", Body=b"")
+    parameters = {"CodeBucket": "my-code-eu-west-2", "AlertTopicArn": "arn:aws:sns:eu-west-2:111111111111:alerts"}
+    cloudformation.boto("cloudformation").create_stack(
+        StackName="etcd-backup",
+        TemplateBody=(cloudformation.release / "template.json").read_text(),
+        Parameters=[{"ParameterKey": key, "ParameterValue": value} for key, value in parameters.items()],
+        Capabilities=["CAPABILITY_IAM"],
+    )
+    for name in ("converge", "audit", "restore"):
+        statements = [statement for policy in cloudformation.policies(name) for statement in policy["Statement"]]
+        [use_key] = [statement for statement in statements if "kms:Decrypt" in statement["Action"]]
+        assert "kms:GenerateDataKey*" in use_key["Action"]
+        assert use_key["Condition"] == {"StringLike": {"kms:ViaService": "sns.*.amazonaws.com"}}
+
+
 @pytest.mark.skipif(not shutil.which("terraform"), reason="Terraform isn't installed")
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
@@ -241,24 +280,13 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
 
 
 @pytest.fixture
-def paste(cloudformation: CloudFormation, tmp_path: Path) -> Callable[..., None]:
-    """Runs code blocks in bash with the real AWS CLI, in a folder with the archive of a release.
-
-    The CLI is slow. So zsh only gets the same answers again, and fails if it gives the CLI other arguments.
-    """
+def paste(cloudformation: CloudFormation, tmp_path: Path) -> Callable[..., str]:
+    """Runs code blocks in a folder that has the archive of a release."""
     if not shutil.which("aws"):
         pytest.skip("the AWS CLI isn't installed")
     release = shutil.copytree(cloudformation.release, tmp_path / "dist/etcd-backup")
     shutil.make_archive(str(tmp_path / "etcd-backup"), "gztar", release.parent, release.name)
-    answer = f"""{tmp_path}/"$(printf '%s\\n' "$@" | cksum)\""""
-
-    def run(*pasted: str) -> None:
-        for shell, cli in {"bash": f'command aws "$@" | tee {answer}', "zsh": f"cat {answer}"}.items():
-            if shutil.which(shell):
-                script = "".join([f"aws() {{ {cli}; }}\n", *pasted])
-                cloudformation.run(shell, "-e", "-o", "pipefail", "-c", script, folder=tmp_path)
-
-    return run
+    return lambda *pasted: run_with_real_cli("".join(pasted), cloudformation.environment, tmp_path)
 
 
 def test_the_commands_in_the_documentation_create_update_and_remove_a_stack(cloudformation, paste, tmp_path):
