@@ -3,14 +3,14 @@
 import json
 import re
 import shutil
-import subprocess
+from datetime import timedelta
 
 import pytest
 
-from bash import blocks
+from bash import blocks, run_with_real_cli
 from conftest import SCHEDULED_EVENT
 from function import ROOT, FunctionError
-from restore_rules import run_commands
+from restore_rules import invoke_offered, run_commands
 
 
 @pytest.fixture
@@ -95,7 +95,65 @@ def test_snapshots_without_their_etcd_tag_are_found(aws, backed_up):
     for snapshot in snapshots_of(aws, backed_up.volumes["events/a"], since="2026-12-09 06"):
         del aws.ec2.tags[snapshot.id]["k8s.io/etcd/events"]
 
-    assert kinds(aws.invoke("audit", {})) == ["snapshot_missing", "snapshot_tag_wrong"]
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["snapshot_missing", "snapshot_tag_wrong"]
+    run_commands(aws, audit["text"])
+    assert kinds(aws.invoke("audit", {})) == []
+
+
+def test_a_tag_that_many_snapshots_lack_is_one_finding(aws):
+    aws.cluster()
+    aws.invoke("converge", {})
+    aws.advance(days=1)
+    for snapshot in aws.ec2.snapshots.values():
+        del aws.ec2.tags[snapshot.id]["SnapshotCreator"]
+    audit = aws.invoke("audit", {})
+    assert [finding["kind"] for finding in audit["findings"]] == ["snapshot_tag_wrong"]
+    run_commands(aws, audit["text"])
+    assert kinds(aws.invoke("audit", {})) == []
+
+
+def test_the_name_of_a_volume_counts_if_it_has_the_etcd_tag_of_another_member(aws):
+    cluster = aws.cluster()
+    aws.invoke("converge", {})
+    tags = aws.ec2.tags[cluster.volumes["main/a"]]
+    tags["k8s.io/etcd/main"] = "b/a,b,c"
+    audit = aws.invoke("audit", {})
+    assert len(audit["findings"]) == audit["text"].count("\naws ") == 1
+    run_commands(aws, audit["text"])
+    assert tags["k8s.io/etcd/main"] == "a/a,b,c"
+
+
+def test_the_printed_command_keeps_a_volume_that_would_be_deleted_with_its_master(aws):
+    cluster = aws.cluster(masters=1)
+    aws.invoke("converge", {})
+    attachment = aws.ec2.volumes[cluster.volumes["main/a"]].attachment
+    attachment.instance.block_device_mapping[attachment.device].delete_on_termination = True
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["volume_would_be_deleted"]
+    run_commands(aws, audit["text"])
+    assert kinds(aws.invoke("audit", {})) == []
+
+
+def test_the_printed_command_replaces_a_master_that_is_cut_off(aws):
+    cluster = aws.cluster()
+    master = cluster.attached()["main/c"]
+    aws.ec2.snapshots[cluster.back_up()["main/c"]].live_until = aws.now - timedelta(hours=3)
+    check_clusters(aws)
+    masters = {*cluster.masters}
+    run_commands(aws, aws.invoke("audit", {})["text"])
+    aws.advance(minutes=5)
+    assert masters - {*cluster.masters} == {master}
+
+
+def test_the_printed_commands_help_if_there_has_never_been_a_policy(aws):
+    aws.cluster(masters=1)
+    aws.advance(days=3)
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["not_restorable", "policy_missing", "snapshot_missing"]
+    run_commands(aws, audit["text"], "invoke ")
+    aws.advance(minutes=5)
+    assert kinds(aws.invoke("audit", {})) == []
 
 
 def test_the_printed_commands_correct_tags(aws, backed_up):
@@ -110,8 +168,8 @@ def test_the_printed_commands_correct_tags(aws, backed_up):
             tags.update(wrong)
             audit = aws.invoke("audit", {})
             assert "volume_tag_wrong" in kinds(audit), name
-            [command] = re.findall(r"aws ec2 create-tags .*", audit["text"])
-            run_commands(aws, command)
+            assert audit["text"].count("aws ec2 create-tags") == 1
+            run_commands(aws, audit["text"], "aws ec2 create-tags")
             assert tags == right
     assert aws.invoke("audit", {})["worst"] == "ok"
 
@@ -124,7 +182,7 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
     )
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_duplicated"]
-    run_commands(aws, re.search(f"To keep {original}:\\s+(.*)", audit["text"])[1])
+    run_commands(aws, re.search(f"To keep {original}:\n(.*)", audit["text"])[1])
 
     volumes = len(aws.ec2.volumes)
     backed_up.update_by_kops()
@@ -174,8 +232,11 @@ def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer,
         aws.ec2.volumes[cluster.volumes["main/a"]].image = None
     aws.advance(days=3)
     check_clusters(aws)
-    [finding] = aws.invoke("audit", {})["findings"]
+    audit = aws.invoke("audit", {})
+    [finding] = audit["findings"]
     assert (finding["kind"], finding["severity"]) == ("not_restorable", severity)
+    checked_again = run_commands(aws, audit["text"].partition("check it again")[2], "invoke ")
+    assert checked_again.startswith("NoBackup: " if newer == "forbidden" else "Plan r-")
 
 
 def test_a_master_that_has_lost_both_volumes_is_named(aws, backed_up):
@@ -184,10 +245,15 @@ def test_a_master_that_has_lost_both_volumes_is_named(aws, backed_up):
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_missing"]
     assert f"--instance-ids {master}\n" in audit["text"]
+    assert invoke_offered(aws, audit["text"])["stage"] == "planned"
+    run_commands(aws, audit["text"])
+    aws.advance(minutes=5)
+    assert master not in backed_up.masters
 
 
 def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, backed_up):
     backed_up.lose_volumes()
+    assert invoke_offered(aws, aws.invoke("audit", {})["text"])["stage"] == "planned"
     for days in range(5):
         audit = aws.invoke("audit", {})
         assert kinds(audit) == (["volume_missing"] if days < 4 else [])
@@ -208,8 +274,6 @@ def test_the_text_says_if_nobody_gets_the_alerts(aws, backed_up):
     aws.boto("sns").unsubscribe(SubscriptionArn=subscription["SubscriptionArn"])
     text = aws.invoke("audit", {})["text"]
     assert "Nobody gets the alerts" in text
-    # The AWS CLI has its own name for this parameter.
-    text = text.replace("--notification-endpoint", "--endpoint")
     run_commands(aws, f"YOUR_ADDRESS=me@mycompany.tld\n{text}", "YOUR_ADDRESS|aws ")
     assert "Nobody gets the alerts" not in aws.invoke("audit", {})["text"]
 
@@ -254,14 +318,21 @@ def test_the_commands_on_the_page_on_costs_find_and_delete_what_is_left(aws):
     [root] = aws.ec2.volumes.keys() - {old}
     aws.restore({"cluster": cluster.name})
     pasted = [block.replace("vol-0123456789abcdef0", old) for block in blocks("docs/security-and-costs.md")]
-    replaced, _, written, without_volume = [
-        subprocess.check_output([shutil.which("zsh") or "bash", "-c", block], env=aws.environment_of("person"), text=True)
-        for block in pasted
-    ]
+    replaced, _, written, without_volume = [run_with_real_cli(block, aws.environment_of("person")) for block in pasted]
     assert replaced.split() == [old, "20", cluster.name]
     assert old not in aws.ec2.volumes and not snapshots_of(aws, old, since="")
     assert written.count(cluster.name) == 1
     assert without_volume.split() == [root]
+
+
+def test_the_snapshots_of_the_root_volume_of_a_replaced_master_are_counted(aws):
+    cluster = aws.cluster(masters=1)
+    [root] = aws.ec2.volumes.keys() - {*cluster.volumes.values()}
+    aws.invoke("converge", {})
+    aws.advance(hours=3)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.masters)
+    aws.advance(minutes=5)
+    assert aws.invoke("audit", {})["orphaned_snapshots"]["count"] == len(snapshots_of(aws, root, since="")) > 0
 
 
 def test_the_target_tags_on_the_page_on_costs_leave_root_volumes_alone(aws):

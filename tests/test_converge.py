@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from function import FunctionError
+from restore_rules import invoke_offered, run_commands
 
 ROLE_ARN = "arn:aws:iam::123456789012:role/dlm-lifecycle-role"
 IAM_POLICY_ARN = "arn:aws:iam::123456789012:policy/dlm-policy"
@@ -149,8 +150,8 @@ def test_another_policy_for_the_same_volumes_prevents_a_second_one(aws):
     assert policy.id in answer["warnings"][0]
 
     # The warning says how to adopt it.
-    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, Description="etcd data lifecycle policy")
-    assert aws.invoke("converge", {"action": "apply"})["policy_id"] == only_policy(aws).id
+    plan = run_commands(aws, answer["warnings"][0])
+    assert invoke_offered(aws, plan)["policy_id"] == only_policy(aws).id
 
 
 def test_a_policy_with_our_tag_is_preferred(aws):
@@ -237,13 +238,20 @@ def test_a_scheduled_run_publishes_what_it_changed(aws):
     [message] = aws.messages
     assert message["subject"] == "WARNING: etcd backup settings were changed in eu-west-2, account 123456789012"
     assert "retain_rule.count: 1 → 14" in message["message"]
+    assert "another stack" in message["message"]
     aws.invoke("converge", SCHEDULE)
     assert len(aws.messages) == 1
 
-    # In a second Region of the account, the role exists already.
-    aws.boto("dlm").delete_lifecycle_policy(PolicyId=only_policy(aws).id)
-    assert changes(aws.invoke("converge", SCHEDULE)) == ["create dlm-policy"]
-    assert len(aws.messages) == 1
+
+def test_there_is_no_alert_in_the_second_region_of_an_account(aws, monkeypatch):
+    """The role exists already, and must suit both Regions."""
+    aws.invoke("converge", SCHEDULE)
+    aws.policies.clear()
+    monkeypatch.setattr(aws, "region", "eu-west-1")
+    answer = aws.invoke("converge", SCHEDULE, settings={"AWS_REGION": aws.region})
+    assert changes(answer) == ["create dlm-policy"]
+    assert aws.calls[-1].region == "eu-west-1"
+    assert "Publish" not in writes(aws)
 
 
 def test_a_policy_that_keeps_snapshots_by_age_is_repaired(aws):
@@ -267,8 +275,9 @@ def test_a_role_that_belongs_to_something_else_is_reported_once_a_day(aws):
         assert aws.invoke("converge", SCHEDULE)["policy_id"] is None
         aws.advance(hours=1)
     assert [message["subject"].partition(" in ")[0] for message in aws.messages] == ["CRITICAL: nothing takes etcd snapshots"] * 2
-    assert "invoke converge '{\"action\":\"apply\"}'" in aws.messages[0]["message"]
     assert aws.invoke("converge", SCHEDULE, settings={"ROLE_NAME": "etcd-snapshots"})["outcome"] == "changed"
+    aws.policies.clear()
+    assert invoke_offered(aws, aws.messages[0]["message"])["role_arn"] == only_policy(aws).role_arn == ROLE_ARN
 
 
 def test_a_policy_in_error_is_enabled_and_published(aws):
@@ -289,6 +298,7 @@ def test_a_policy_in_error_is_enabled_and_published(aws):
     [message] = aws.messages
     assert message["subject"] == "CRITICAL: DLM stopped taking etcd snapshots in eu-west-2, account 123456789012"
     assert "DLM had stopped the policy" in message["message"] and "Role not found" in message["message"]
+    assert json.loads(run_commands(aws, message["message"]))["Policy"]["State"] == "ENABLED"
 
     # An alarm reports failed runs. An alert for each of them would come three times an hour.
     aws.fail("dlm", "UpdateLifecyclePolicy", count=100, code="AccessDeniedException", status=403)

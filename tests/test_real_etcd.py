@@ -197,6 +197,6 @@ def test_nodes_and_volumes_that_have_changed_since_the_backup_are_listed(aws, tm
     detach = f"aws ec2 detach-volume --region eu-west-2 --volume-id {volumes[1]} --instance-id {new} && kubectl delete volumeattachment csi-1"
     assert f"\n{detach}\nkubectl delete volumeattachment csi-2\n" in text
     assert "csi-0" not in text
-    printed = run_commands(aws, f'kubectl() {{ echo "$@"; }}\n{text}', "aws |kubectl")
+    printed = run_commands(aws, text, "aws |kubectl ")
     assert "delete volumeattachment csi-1" in printed
     assert not aws.ec2.volumes[volumes[1]].attachment

@@ -1,8 +1,6 @@
 """Tests the whole function `restore`: restores and plans."""
 
-import json
 import re
-import shlex
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +10,7 @@ import pytest
 from conftest import SCHEDULED_EVENT
 from function import FunctionError
 from images import damaged, database_in, protokube_image, put_on, read_file, replaced_image
-from restore_rules import assert_runs_on, run_commands, volumes_of
+from restore_rules import assert_runs_on, invoke_offered, run_commands, volumes_of
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
@@ -25,9 +23,9 @@ def operations(aws):
     return [call.operation for call in aws.calls if "DryRun" not in call.parameters]
 
 
-def event_in(message):
-    """The event in the first command that a message offers."""
-    return json.loads(shlex.split(re.search(r"^invoke restore .*", message, re.MULTILINE)[0])[2])
+def restore_as_offered(aws, message):
+    """Pastes the first command that a message offers, and waits until the restore is done or has a problem."""
+    return aws.finish_restore(invoke_offered(aws, message)["cluster"])
 
 
 def plan(aws, cluster, **options):
@@ -201,6 +199,17 @@ def test_a_cluster_that_has_shrunk_since_the_backup(aws):
     assert not [id for id in old.values() if "k8s.io/etcd/main" in aws.ec2.tags[id]]
 
 
+def test_the_zones_of_members_that_were_named_by_hand_are_known_without_volumes(aws):
+    """The order of the names is not that of the zones."""
+    zones = {"blue-eu-west-2c": "eu-west-2c", "green-eu-west-2a": "eu-west-2a", "red-eu-west-2b": "eu-west-2b"}
+    cluster = aws.cluster(etcd_clusters=("main",), zones=("c", "a", "b"))
+    for name, id in zip(zones, cluster.volumes.values(), strict=True):
+        aws.ec2.tags[id].update({"Name": f"{name}.etcd-main.{cluster.name}", "k8s.io/etcd/main": f"{name}/{','.join(zones)}"})
+    cluster.back_up()
+    cluster.lose_volumes()
+    assert {member["member"]: member["zone"] for member in plan(aws, cluster)["members"]} == zones
+
+
 def test_a_cluster_that_has_moved_to_other_zones(aws):
     cluster = aws.cluster(etcd_clusters=("main",), zones=("a", "b", "a"))
     cluster.back_up()
@@ -256,14 +265,16 @@ def test_another_key_helps_if_that_of_the_old_volumes_is_gone(aws):
     """The newest good backup is one of kops's own, because no snapshot can be read any more."""
     cluster = aws.cluster(masters=1, volume={"encrypted": True, "kms_key_id": "key-1"})
     cluster.back_up()
-    store = {"STATE_STORE": cluster.write_control_files("my-kops-state")}
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
     cluster.lose_volumes()
     aws.unusable_keys = {"key-1"}
-    with pytest.raises(FunctionError, match="kms_key_id"):
-        raise_problem(aws.restore({"cluster": cluster.name}, settings=store))
+    with pytest.raises(FunctionError, match="kms_key_id") as error:
+        raise_problem(aws.restore({"cluster": cluster.name}))
+    aws.boto("kms").list_aliases()  # moto creates the keys of AWS now
+    assert invoke_offered(aws, error.value.message)["stage"] == "planned"
     key = aws.boto("kms").create_key()["KeyMetadata"]
-    planned = plan(aws, cluster, kms_key_id=key["KeyId"], settings=store)
-    answer = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]}, settings=store)
+    planned = plan(aws, cluster, kms_key_id=key["KeyId"])
+    answer = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]})
     assert answer["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(answer))
     assert_all_is_encrypted(aws, key["Arn"])
@@ -338,7 +349,7 @@ def test_backups_after_etcd_lost_its_data_are_refused(aws, source):
     """etcd-manager has emptied etcd, and Kubernetes was installed anew. Nobody has read a backup before."""
     cluster = aws.cluster()
     store = cluster.write_control_files("my-kops-state")
-    settings = {"STATE_STORE": store} if source == "kops" else None
+    aws.settings = {"STATE_STORE": store} if source == "kops" else {}
 
     def back_up():
         aws.advance(minutes=15)
@@ -349,18 +360,15 @@ def test_backups_after_etcd_lost_its_data_are_refused(aws, source):
     for _ in range(4):
         back_up()
     with pytest.raises(FunctionError, match="another Kubernetes cluster") as error:
-        aws.restore({"cluster": cluster.name}, settings=settings)
+        aws.restore({"cluster": cluster.name})
     assert error.value.type == "BackupDoubtful"
     assert "CreateVolume" not in operations(aws)
-    offered = event_in(error.value.message)
-    planned = aws.invoke("restore", {**offered, "action": "plan"}, settings=settings)
-    assert planned["backup"]["id"] == good
-    answer = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]}, settings=settings)
-    assert answer["stage"] == "done"
+    answer = restore_as_offered(aws, error.value.message)
+    assert (answer["stage"], answer["backup"]["id"]) == ("done", good)
 
     later = back_up()
-    assert plan(aws, cluster, settings=settings)["backup"]["id"] == later
-    listed = aws.invoke("restore", {"cluster": cluster.name, "action": "list"}, settings=settings)["backups"]
+    assert plan(aws, cluster)["backup"]["id"] == later
+    listed = aws.invoke("restore", {"cluster": cluster.name, "action": "list"})["backups"]
     assert not listed[0]["doubtful"]
 
 
@@ -372,7 +380,7 @@ def test_the_newest_data_from_before_a_loss_is_offered(aws):
     cluster.back_up()
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster)
-    assert event_in(error.value.message)["backup"] == before["main/b"]
+    assert invoke_offered(aws, error.value.message)["backup"]["id"] == before["main/b"]
 
 
 def test_a_warning_says_if_a_loss_of_data_cannot_be_ruled_out(aws):
@@ -407,7 +415,7 @@ def test_a_backup_that_was_good_is_passed_over_if_it_cannot_be_read_any_more(aws
     assert plan(aws, cluster)["backup"]["kind"] == "snapshot"
     aws.fail("ebs", "ListSnapshotBlocks", count=99, code="AccessDeniedException", status=403)
     problem = problem_of(aws, {"cluster": cluster.name})
-    assert aws.invoke("restore", event_in(problem))["backup"]["kind"] == "kops"
+    assert invoke_offered(aws, problem)["backup"]["kind"] == "kops"
     assert "AccessDeniedException" in problem
 
 
@@ -475,6 +483,28 @@ def test_the_command_for_a_snapshot_without_tags_plans_its_restore(aws):
     assert re.search("^Plan r-", printed, re.MULTILINE)
 
 
+def test_the_command_for_an_archived_snapshot_makes_it_readable(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    id = cluster.back_up()["main/a"]
+    aws.ec2.snapshots[id].storage_tier = "archive"
+    with pytest.raises(FunctionError, match="archived") as error:
+        plan(aws, cluster, backup=id)
+    run_commands(aws, error.value.message)
+    assert plan(aws, cluster, backup=id)["stage"] == "planned"
+
+
+def test_ec2_is_only_asked_for_the_snapshots_of_the_cluster(aws):
+    """An account may have 100,000 snapshots. EC2 cuts them into pages before it filters them, so pages take minutes."""
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    plan(aws, cluster)
+    requests = [call.parameters for call in aws.calls if call.operation == "DescribeSnapshots"]
+    assert requests
+    for request in requests:
+        assert "MaxResults" not in request
+        assert re.search(f"{cluster.name}|snapshot-id", str(request["Filters"]))
+
+
 def test_a_snapshot_of_another_cluster_keeps_its_tags(aws):
     cluster, other = aws.cluster(), aws.cluster("other.mycompany.tld")
     id = other.back_up()["main/a"]
@@ -497,9 +527,8 @@ def test_backups_of_a_cluster_that_was_restored_on_purpose_are_not_doubtful(aws)
     cluster.back_up()
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster)
-    newest = event_in(error.value.message.partition("all the same")[2])
-    assert newest["action"] == "plan", "the command of a plan must not restore"
-    planned = aws.invoke("restore", newest)
+    planned = invoke_offered(aws, error.value.message.partition("all the same")[2])
+    assert planned["stage"] == "planned", "the command of a plan must not restore"
     assert aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]})["stage"] == "done"
     aws.advance(hours=24)
     later = cluster.back_up()["main/a"]
@@ -512,7 +541,7 @@ def test_there_is_nothing_to_back_up_without_volumes(aws):
     cluster.lose_volumes()
     with pytest.raises(FunctionError, match="no etcd volumes any more") as error:
         aws.invoke("restore", {"cluster": cluster.name, "action": "backup"})
-    assert aws.invoke("restore", event_in(error.value.message))["stage"] == "planned"
+    assert invoke_offered(aws, error.value.message)["stage"] == "planned"
 
 
 def test_list_shows_the_backups_newest_first(aws):
@@ -530,6 +559,7 @@ def test_list_shows_the_backups_newest_first(aws):
         (first["main/a"], "snapshot", True),
     ]
     assert "namespaces" in answer["backups"][2]["contents"]
+    assert invoke_offered(aws, answer["text"])["stage"] == "planned"
 
 
 def test_a_backup_taken_by_hand_is_the_next_to_be_restored(aws):
@@ -537,10 +567,10 @@ def test_a_backup_taken_by_hand_is_the_next_to_be_restored(aws):
     cluster.back_up()
     aws.advance(hours=1)
     first = plan(aws, cluster)
-    taken = aws.invoke("restore", event_in(first["text"].partition("To lose nothing")[2]))
+    taken = invoke_offered(aws, first["text"].partition("To lose nothing")[2])
     assert len(re.findall(r"snap-\w+", taken["text"])) == 6
     aws.advance(minutes=1)
-    assert plan(aws, cluster)["backup"]["id"] in taken["text"]
+    assert invoke_offered(aws, taken["text"])["backup"]["id"] in taken["text"]
 
 
 # Copies of disks
@@ -559,9 +589,8 @@ def test_volumes_can_be_copied_if_their_data_cannot_be_read(aws, restore_rules, 
     with pytest.raises(FunctionError) as error:
         aws.restore({"cluster": cluster.name})
     assert error.value.type == "NoBackup"
-    offered = event_in(error.value.message)
-    assert offered["copy"] is True
-    answer = aws.restore({**offered, "action": "restore"})
+    assert '"copy":true' in error.value.message
+    answer = restore_as_offered(aws, error.value.message)
     assert answer["stage"] == "done"
     assert any("every node" in warning for warning in answer["warnings"]), answer["warnings"]
     assert_runs_on(aws, cluster, volumes_of(answer))
@@ -594,7 +623,7 @@ def test_without_a_backup_one_can_be_taken_of_the_volumes(aws):
     cluster = aws.cluster(masters=1)
     with pytest.raises(FunctionError, match="volumes still exist") as error:
         plan(aws, cluster)
-    aws.invoke("restore", event_in(error.value.message))
+    invoke_offered(aws, error.value.message)
     aws.advance(minutes=10)
     assert plan(aws, cluster)["stage"] == "planned"
 
@@ -629,6 +658,9 @@ def test_status_shows_what_happens_next(aws):
             lines += [line for line in answer["text"].splitlines() if line.startswith("Now: ")]
             aws.advance(seconds=20)
             answer = aws.invoke("restore", {"cluster": cluster.name, "action": "status"})
+    attached_at = max(aws.ec2.volumes[id].attachment.attach_time for id in volumes_of(answer).values())
+    assert aws.now - attached_at < timedelta(minutes=1), "it is done as soon as the last volume is attached"
+    assert run_commands(aws, answer["text"], "kubectl ") == "get nodes\n"
     progress = "\n".join(dict.fromkeys(lines))
     assert re.search("EC2 is terminating the old masters i-", progress)
     assert "0 of 3 volumes of main. Those in eu-west-2a, eu-west-2b, eu-west-2c usually follow within 5 minutes" in progress
@@ -644,7 +676,7 @@ def test_without_a_schedule_the_status_says_how_to_go_on(aws):
         answer = aws.invoke("restore", status)
         if answer["stage"] == "done":
             break
-        answer = aws.invoke("restore", event_in(answer["text"]))
+        answer = invoke_offered(aws, answer["text"])
         aws.advance(minutes=4)
     assert answer["stage"] == "done"
 
@@ -655,14 +687,26 @@ def test_a_plan_that_is_not_ready_restores_nothing(aws):
     throttling = aws.fail("ebs", "GetSnapshotBlock", count=9999, code="RequestThrottledException")
     planned = plan(aws, cluster)
     assert planned["text"].startswith(f"The plan {planned['restore_id']} to restore {cluster.name} isn't ready yet.")
-    with pytest.raises(FunctionError, match="isn't ready yet"):
+    with pytest.raises(FunctionError, match="isn't ready yet") as error:
         aws.invoke("restore", {"cluster": cluster.name, "restore_id": planned["restore_id"]})
+    assert invoke_offered(aws, error.value.message)["stage"] == "reading"
     throttling.count = 0
     aws.advance(minutes=4)
     status = aws.invoke("restore", {"cluster": cluster.name, "action": "status"})
-    answer = aws.invoke("restore", event_in(status["text"]))
+    answer = invoke_offered(aws, status["text"])
     assert (answer["restore_id"], answer["stage"]) == (planned["restore_id"], "planned")
     assert "CreateVolume" not in operations(aws)
+
+
+def test_a_plan_that_fails_later_says_how_to_make_a_new_one(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    aws.snapshot_pending_seconds = 120
+    [pending] = aws.invoke("restore", {"cluster": cluster.name, "action": "backup"})["backups"]
+    assert plan(aws, cluster, backup=pending["id"])["stage"] == "reading"
+    protect_master(aws, cluster)
+    text = aws.finish_restore(cluster.name)["text"]
+    run_commands(aws, text)
+    assert invoke_offered(aws, text.partition("Then make a new plan:")[2])["stage"] == "planned"
 
 
 def test_people_are_told_once_that_a_restore_takes_long(aws):
@@ -713,7 +757,8 @@ def test_a_long_failure_is_shown_in_the_words_of_aws(aws):
     with aws.schedule():
         aws.invoke("restore", {"cluster": cluster.name})
         aws.advance(minutes=15)
-    assert message in aws.invoke("restore", {"cluster": cluster.name, "action": "status"})["text"]
+    text = aws.invoke("restore", {"cluster": cluster.name, "action": "status"})["text"]
+    assert re.search(rf"Since 2026-11-22 07:3\d UTC, .*{message}", text)
 
 
 @pytest.mark.parametrize("zone", ["a", "c"])
@@ -757,7 +802,7 @@ def test_a_plan_is_carried_out_as_it_was_shown(aws):
     assert {call.operation for call in writes(aws)} == {"UpdateItem", "PutItem"}
     aws.advance(hours=20)
     cluster.back_up()
-    answer = aws.restore(event_in(planned["text"].partition("Carry out")[2]))
+    answer = restore_as_offered(aws, planned["text"].partition("Carry out")[2])
     assert answer["stage"] == "done"
     for field in ("restore_id", "backup"):
         assert answer[field] == planned[field]
@@ -780,6 +825,7 @@ def test_an_outdated_plan_is_refused(aws, change):
     assert error.value.type == "PlanOutdated"
     assert aws.invoke("restore", {**event, "action": "status"})["problem"] == error.value.message
     assert not writes(aws)
+    assert invoke_offered(aws, error.value.message)["stage"] == "planned"
 
 
 def test_the_way_back_is_a_restore_of_the_replaced_data(aws):
@@ -792,7 +838,7 @@ def test_the_way_back_is_a_restore_of_the_replaced_data(aws):
     assert restored["stage"] == "done"
     *_, last = aws.ec2.snapshots.values()
     last.status = "error"  # one of the three is enough
-    planned = aws.invoke("restore", event_in(restored["text"].partition("go back")[2]))
+    planned = invoke_offered(aws, restored["text"].partition("go back")[2])
     back = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]})
     assert back["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(back))
@@ -815,7 +861,8 @@ def test_a_new_plan_replaces_an_unfinished_restore(aws, operation):
         with pytest.raises(FunctionError, match="plan") as error:
             aws.invoke("restore", {"cluster": cluster.name, "at": "2026-11-22T09:00:00Z"})
         assert error.value.type == "RestoreInProgress"
-        planned = plan(aws, cluster)
+        assert invoke_offered(aws, error.value.message)["action"] == "status"
+        planned = invoke_offered(aws, error.value.message.partition("To replace it")[2])
         answer = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]})
         assert answer["stage"] == "done"
         assert_runs_on(aws, cluster, volumes_of(answer))
@@ -889,13 +936,13 @@ def test_a_stopped_restore_need_not_lose_the_changes_since_its_backup(aws):
         aws.advance(hours=1)
     status = aws.invoke("restore", {"cluster": cluster.name, "action": "status"})
     assert "TerminateInstances" in status["problem"]
-    taken = aws.invoke("restore", event_in(status["text"].partition("To keep them")[2]))
+    taken = invoke_offered(aws, status["text"].partition("To keep them")[2])
     assert {f"{backup['etcd_cluster']}/{backup['member']}" for backup in taken["backups"]} == old.keys()
     aws.advance(minutes=10)
     with pytest.raises(FunctionError, match="may not terminate the masters"):
         plan(aws, cluster)
     denied.count = 0
-    planned = plan(aws, cluster)
+    planned = invoke_offered(aws, status["text"].partition("another backup instead")[2])
     assert planned["backup"]["id"] in {backup["id"] for backup in taken["backups"]}
     answer = aws.restore({"cluster": cluster.name, "restore_id": planned["restore_id"]})
     assert answer["stage"] == "done"
@@ -954,8 +1001,11 @@ def test_a_volume_that_fails_is_created_again(aws, outcome):
     assert "KMS key" in problem_of(aws, {"cluster": cluster.name})
     assert_runs_on(aws, cluster, old)
     assert any("KMS key" in message["message"] for message in aws.messages)
+    aws.advance(hours=2)
+    audit = aws.invoke("audit", {})["text"]
+    assert "has stopped" in invoke_offered(aws, audit.partition("See how to finish the restore")[2])["text"]
 
-    answer = aws.restore({"cluster": cluster.name})
+    answer = restore_as_offered(aws, aws.messages[0]["message"].partition("Then go on:")[2])
     assert answer["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(answer))
     assert operations(aws).count("CreateVolume") == 4
@@ -1087,6 +1137,8 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
         except FunctionError as error:
             problem = error.message
         assert re.search(f"{services[operation]}:{operation} failed: {message}.*request ID", problem)
+        if operation == "CreateVolume":
+            assert "kms_key_id" in problem, "the organization may forbid unencrypted volumes"
     assert aws.restore({"cluster": cluster.name})["stage"] == "done"
 
 
@@ -1201,6 +1253,47 @@ def test_a_refusal_changes_nothing(aws, arrange, event, error, message):
     assert refused.value.type == error
     # What was found in the backups is remembered.
     assert {call.operation for call in writes(aws)} <= {"UpdateItem"}
+    if re.search("^invoke ", refused.value.message, re.MULTILINE):
+        run_commands(aws, refused.value.message, "invoke ")
+
+
+def test_the_command_for_a_master_without_a_group_terminates_it(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    [master] = cluster.masters
+    detach_master(aws, cluster)
+    with pytest.raises(FunctionError) as refused:
+        plan(aws, cluster)
+    run_commands(aws, refused.value.message)
+    aws.advance(minutes=5)
+    assert master not in cluster.masters
+    assert plan(aws, cluster)["stage"] == "planned"
+
+
+def test_the_command_for_a_second_volume_also_terminates_the_master_that_has_it(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    [master] = cluster.masters
+    duplicate_member(aws, cluster)
+    *_, second = aws.ec2.volumes
+    aws.ec2.attach_volume(second, master, "/dev/xvdz")
+    with pytest.raises(FunctionError) as refused:
+        plan(aws, cluster)
+    run_commands(aws, refused.value.message)
+    aws.advance(minutes=5)
+    assert master not in cluster.masters
+    assert plan(aws, cluster)["stage"] == "planned"
+
+
+def test_a_group_that_may_not_launch_is_refused_even_if_no_master_runs(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    suspend_group(aws, cluster)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.masters)
+    aws.advance(minutes=5)
+    assert not cluster.masters
+    with pytest.raises(FunctionError, match="suspended: .*Launch"):
+        plan(aws, cluster)
 
 
 def test_all_protected_masters_are_named_and_a_warm_pool_is_no_obstacle(aws):

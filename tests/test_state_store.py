@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from function import FunctionError
+from restore_rules import invoke_offered, run_commands
 
 BUCKET = "my-kops-state"
 SETTINGS = {"STATE_STORE": f"s3://{BUCKET}"}
@@ -99,6 +100,8 @@ def test_the_printed_commands_repair_the_state_store(aws, cluster, tmp_path, los
     [found], text = audit(aws)
     assert message in found
     store.follow(text, tmp_path)
+    if lost == [CREATED]:
+        assert run_commands(aws, text, "kubectl ") == "get namespaces\n"
 
     assert audit(aws)[0] == []
     assert store.read().keys() == healthy.keys()
@@ -106,12 +109,24 @@ def test_the_printed_commands_repair_the_state_store(aws, cluster, tmp_path, los
     assert json.loads(store.read()[spec]) == json.loads(healthy[spec])
 
 
+def test_nothing_else_is_advised_until_the_state_store_is_repaired(aws, cluster, tmp_path):
+    """The advice for a lost volume is `kops update cluster`, which would empty etcd now."""
+    aws.settings = dict(SETTINGS)
+    store = Store(aws, cluster)
+    store.lose(CREATED, SPEC)
+    cluster.lose_volumes("main/b")
+    _, text = audit(aws)
+    assert "\nkops update cluster" not in text
+    store.follow(text, tmp_path)
+    assert "\nkops update cluster" in invoke_offered(aws, text.partition("Then ask again")[2])["text"]
+
+
 def test_a_lifecycle_rule_is_found_before_it_deletes_a_file(aws, cluster):
     store = Store(aws, cluster, region="us-east-1")
     rule = {"ID": "old files", "Status": "Enabled", "Filter": {"Prefix": store.folder}, "Expiration": {"Days": 90}}
     store.s3.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [rule]})
     [found], text = audit(aws)
-    assert f"\naws s3api get-bucket-lifecycle-configuration --bucket {BUCKET}" in text
+    assert "old files" in run_commands(aws, text)
     assert 'etcd-cluster-created: expiry-date="Sun, 21 Feb 2027 00:00:00 GMT", rule-id="old files"' in found
     store.s3.delete_bucket_lifecycle(Bucket=BUCKET)
     assert audit(aws)[0] == []
@@ -123,8 +138,10 @@ def test_old_backups_are_found(aws, cluster):
         if file.endswith(("_etcd_backup.meta", "etcd.backup.gz")):
             store.lose(file.removeprefix(store.folder))
     store.write("2026-11-20T06:00:12Z-000042/_etcd_backup.meta")
-    [found], _ = audit(aws)
+    [found], text = audit(aws)
     assert "The newest is from 2026-11-20 06:00 UTC" in found
+    log = 'kubectl() { echo "GRPC server listening"; echo "$@: backup failed"; }'
+    assert run_commands(aws, f"{log}\n{text}", "kubectl").endswith("k8s-app=etcd-manager-main: backup failed\n")
 
 
 def test_an_unreadable_state_store_is_no_finding(aws, cluster):
