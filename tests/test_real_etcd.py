@@ -4,13 +4,16 @@ Debian package etcd-server.
 
 import base64
 import json
+import os
 import shutil
+import signal
 import socket
 import subprocess
 import threading
 import time
 import urllib.request
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +62,17 @@ class Member:
         request = json.dumps({"create_request": {**ALL, "start_revision": revision}}).encode()
         with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/v3/watch", request, timeout=30) as answer:
             return [json.loads(answer.readline())["result"] for _ in range(2)][1]
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Meanwhile, the files have all that was written, and don't change."""
+        self.call("maintenance/hash", {})  # etcd writes its pending changes to the database first
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(self._process.pid, os.WUNTRACED)
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         self._process.terminate()
