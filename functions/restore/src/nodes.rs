@@ -10,7 +10,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId};
 use etcd_data::ReadError;
 use etcd_data::database::Database;
-use etcd_data::protobuf::field_of;
+use etcd_data::protobuf::{PROTOBUF, text};
 use itertools::Itertools;
 
 // Paths in a `runtime.Unknown`. Source: Kubernetes, `api/core/v1/generated.proto` and `api/storage/v1/generated.proto`.
@@ -44,7 +44,11 @@ impl Nodes {
     /// Returns `None` if the object is of no interest.
     fn add(&mut self, key: &[u8], object: &[u8]) -> Option<()> {
         let (kind, name) = str::from_utf8(key).ok()?.rsplit_once('/')?;
-        let text = |path| String::from_utf8(field_of(object, path)?.to_vec()).ok();
+        let object = object.strip_prefix(PROTOBUF)?;
+        let text = |path| {
+            let text = text(object, path).ok().filter(|text| !text.is_empty());
+            text.map(str::to_owned)
+        };
         match kind {
             "/registry/minions" => {
                 // `aws:///eu-west-2a/i-0a`

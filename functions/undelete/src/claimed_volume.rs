@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use etcd_data::protobuf::Malformed;
-
-use crate::fields::{PROTOBUF, text};
+use etcd_data::protobuf::{Malformed, PROTOBUF, text};
 
 // Paths in a `runtime.Unknown`. Source: Kubernetes, `staging/src/k8s.io/api/core/v1/generated.proto`.
 const CLAIM_VOLUME_NAME: &[u64] = &[2, 2, 3];

@@ -4,7 +4,6 @@
 
 mod answer;
 mod claimed_volume;
-mod fields;
 mod key;
 mod objects;
 mod stored;

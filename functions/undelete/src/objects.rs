@@ -141,10 +141,10 @@ mod tests {
 
     use base64::Engine;
     use base64::prelude::BASE64_STANDARD;
+    use etcd_data::protobuf::{PROTOBUF, text, values};
     use serde_json::{Value as Json, json};
 
     use super::*;
-    use crate::fields::{PROTOBUF, text, values};
 
     const FIXTURE: &str = concat!(
         env!("CARGO_MANIFEST_DIR"),

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use etcd_data::protobuf::{Malformed, Value};
+use etcd_data::protobuf::{Malformed, PROTOBUF, Value, map_value, remove, text, values};
 use serde::{Deserialize, Serialize};
 
 use crate::Event;
 use crate::claimed_volume::ClaimedVolume;
-use crate::fields::{PROTOBUF, map_value, remove, text, values};
 use crate::key::Key;
 
 pub const TOO_LARGE: &str = "too large: ask for it by name";

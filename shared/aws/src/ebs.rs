@@ -12,6 +12,7 @@ use aws_config::stalled_stream_protection::StalledStreamProtectionConfig;
 use aws_sdk_ebs::config::Builder;
 use aws_sdk_ebs::primitives::ByteStream;
 use aws_sdk_ebs::types::{ChecksumAlgorithm, Tag};
+use aws_smithy_runtime_api::box_error::BoxError;
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::base64;
@@ -138,6 +139,9 @@ pub async fn get_block(
     retry(GET, attempt).await
 }
 
+/// Receives the index and the contents of a block.
+type SendBlock<'a> = dyn FnMut(u64, Vec<u8>) -> io::Result<()> + 'a;
+
 /// Writes a new snapshot that has no volume. `write` passes the index and the contents of each block that isn't empty.
 ///
 /// EC2 completes the snapshot some minutes later.
@@ -150,9 +154,7 @@ pub async fn write_snapshot(
     size_gib: i32,
     encryption: Option<&Encryption>,
     tags: &Tags,
-    write: impl FnOnce(&mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>) -> io::Result<()>
-    + Send
-    + 'static,
+    write: impl FnOnce(&mut SendBlock) -> Result<(), BoxError> + Send + 'static,
 ) -> Result<SnapshotId, AwsError> {
     let snapshot = &start_snapshot(aws, size_gib, encryption, tags).await?;
     let (sender, mut receiver) = mpsc::channel(1);
@@ -168,7 +170,7 @@ pub async fn write_snapshot(
         .buffer_unordered(SENT_AT_ONCE)
         .try_fold(0, async |count, ()| Ok(count + 1))
         .await?;
-    let written = writing.await.map_err(io::Error::other).flatten();
+    let written = writing.await.map_err(BoxError::from).flatten();
     written.map_err(|error| AwsError {
         is_transient: false,
         ..transient_error(PUT, format!("the data can't be written: {error}"))

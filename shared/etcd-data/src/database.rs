@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::ReadError;
 use crate::bbolt::{self, Bucket, Writer};
 use crate::bytes::be64;
-use crate::protobuf::{Fields, Malformed, field_of};
+use crate::protobuf::{Fields, Malformed, PROTOBUF, text, values};
 
 /// The API servers. They write these keys again within seconds.
 const API_SERVERS: &[u8] = b"/registry/masterleases/";
@@ -40,23 +40,21 @@ pub struct Contents {
 }
 
 /// A change of a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Revision {
-    main: u64,
-    sub: u64,
-}
-
-/// The newest entry of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The key.
     pub key: &'a [u8],
     /// The value.
     pub value: &'a [u8],
-    mod_revision: u64,
+    /// The revision of the change, and its number within that revision.
+    revision: (u64, u64),
+    is_deletion: bool,
     /// The entry as it is stored: its name and its value.
     stored: (&'a [u8], &'a [u8]),
 }
+
+/// Receives an entry.
+pub type Visit<'a> = dyn FnMut(&Entry) -> Result<(), ReadError> + 'a;
 
 impl Database {
     /// Opens a database.
@@ -142,45 +140,32 @@ impl Database {
     pub fn for_each_live(
         &self,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-        visit: &mut dyn FnMut(&Entry) -> Result<(), ReadError>,
+        visit: &mut Visit,
     ) -> Result<(), ReadError> {
-        let mut newest: HashMap<Box<[u8]>, Revision> = HashMap::new();
-        self.for_each_change(&mut |revision, is_deletion, entry| {
-            if is_deletion {
+        let mut newest: HashMap<Box<[u8]>, (u64, u64)> = HashMap::new();
+        self.for_each_change(&mut |entry| {
+            if entry.is_deletion {
                 newest.remove(entry.key);
             } else if is_wanted(entry.key) {
-                match newest.get_mut(entry.key) {
-                    Some(known) => *known = revision,
-                    None => drop(newest.insert(entry.key.into(), revision)),
-                }
+                newest.insert(entry.key.into(), entry.revision);
             }
             Ok(())
         })?;
-        self.for_each_change(&mut |revision, _, entry| {
-            if newest.get(entry.key) == Some(&revision) {
+        self.for_each_change(&mut |entry| {
+            if newest.get(entry.key) == Some(&entry.revision) {
                 visit(entry)?;
             }
             Ok(())
         })
     }
 
-    /// Passes each change of a key to `visit`: its revision, whether it deleted the key, and the entry.
-    fn for_each_change(
-        &self,
-        visit: &mut dyn FnMut(Revision, bool, &Entry) -> Result<(), ReadError>,
-    ) -> Result<(), ReadError> {
+    fn for_each_change(&self, visit: &mut Visit) -> Result<(), ReadError> {
         let has_keys = self.0.for_each("key", &mut |name, value| {
-            let (revision, is_deletion) =
-                decode_name(name).ok_or_else(|| damaged("the name of a revision"))?;
-            let entry = decode_entry(name, value)
-                // Deletions have only the key.
-                .filter(|entry| entry.mod_revision == if is_deletion { 0 } else { revision.main })
-                .ok_or_else(|| damaged(&format!("revision {}", revision.main)));
             // `etcdutl snapshot restore --bump-revision` writes an entry without any contents.
             if value.is_empty() {
                 return Ok(());
             }
-            visit(revision, is_deletion, &entry?)
+            visit(&decode_entry(name, value).ok_or_else(|| damaged("a revision"))?)
         })?;
         if has_keys {
             Ok(())
@@ -231,40 +216,37 @@ pub fn write_database(
     Ok(writer.finish()?)
 }
 
-/// Decodes the name of an entry: the main revision, `_`, the sub revision, and `t` if the key was deleted.
-fn decode_name(name: &[u8]) -> Option<(Revision, bool)> {
-    let is_deletion = match name.get(17..)? {
-        b"" => false,
-        b"t" => true,
+/// Decodes an entry. Its name is the revision, `_`, the number within the revision, and `t` if the key was deleted.
+fn decode_entry<'a>(name: &'a [u8], message: &'a [u8]) -> Option<Entry<'a>> {
+    let is_deletion = match (name.get(8)?, name.get(17..)?) {
+        (b'_', b"") => false,
+        (b'_', b"t") => true,
         _ => return None,
     };
-    let revision = Revision {
-        main: be64(name, 0),
-        sub: be64(name, 9),
-    };
-    (name[8] == b'_').then_some((revision, is_deletion))
-}
-
-fn decode_entry<'a>(name: &'a [u8], message: &'a [u8]) -> Option<Entry<'a>> {
     let mut entry = Entry {
+        revision: (be64(name, 0), be64(name, 9)),
+        is_deletion,
         stored: (name, message),
         ..Entry::default()
     };
-    for field in Fields::new(message) {
+    let mut mod_revision = 0;
+    for field in Fields(message) {
         match field.ok()? {
             (1, value) => entry.key = value.bytes().ok()?,
-            (3, value) => entry.mod_revision = value.varint().ok()?,
+            (3, value) => mod_revision = value.varint().ok()?,
             (5, value) => entry.value = value.bytes().ok()?,
             (2 | 4 | 6, value) => drop(value.varint().ok()?),
             _ => {}
         }
     }
-    (!entry.key.is_empty()).then_some(entry)
+    // Deletions have only the key.
+    let expected = if is_deletion { 0 } else { entry.revision.0 };
+    (!entry.key.is_empty() && mod_revision == expected).then_some(entry)
 }
 
 /// Source: etcd, `server/lease/leasepb/lease.proto`, `Lease`.
 fn decode_lease(message: &[u8]) -> Result<(), Malformed> {
-    for field in Fields::new(message) {
+    for field in Fields(message) {
         if let (1..=3, number) = field? {
             number.varint()?;
         }
@@ -277,7 +259,7 @@ fn decode_lease(message: &[u8]) -> Result<(), Malformed> {
 /// Source: Kubernetes, `apimachinery/pkg/runtime/generated.proto` (`Unknown`), `apis/meta/v1/generated.proto`
 /// (`ObjectMeta`).
 fn uid(object: &[u8]) -> Option<String> {
-    let uid = std::str::from_utf8(field_of(object, &[2, 1, 5])?).ok()?;
+    let uid = text(object.strip_prefix(PROTOBUF)?, &[2, 1, 5]).ok()?;
     let is_uuid = uid.len() == 36 && uid.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-');
     is_uuid.then(|| uid.to_owned())
 }
@@ -286,9 +268,8 @@ fn uid(object: &[u8]) -> Option<String> {
 ///
 /// Source: Kubernetes, `api/coordination/v1/generated.proto` (`LeaseSpec.renewTime`).
 fn renewed_at(lease: &[u8]) -> Option<Timestamp> {
-    let time = Fields::new(field_of(lease, &[2, 2, 4])?).next()?.ok()?;
-    let (1, seconds) = time else { return None };
-    Timestamp::from_second(seconds.varint().ok()?.try_into().ok()?).ok()
+    let seconds = values(lease.strip_prefix(PROTOBUF)?, &[2, 2, 4, 1]).ok()?;
+    Timestamp::from_second(seconds.last()?.varint().ok()?.try_into().ok()?).ok()
 }
 
 fn damaged(what: &str) -> ReadError {

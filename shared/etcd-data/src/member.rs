@@ -3,6 +3,7 @@
 //! A volume has etcd-manager's file `/state`, and etcd's data directory with the database and a log that only names the
 //! members. etcd-manager creates everything else.
 
+use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -79,21 +80,7 @@ impl NewCluster {
         size_gib: u64,
         database: &File,
         send: impl FnMut(u64, Vec<u8>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        self.write_files(member, size_gib, database, send)
-            .map_err(|error| match error {
-                mkext4::Error::Io(error) => error,
-                error => io::Error::other(error.to_string()),
-            })
-    }
-
-    fn write_files(
-        &self,
-        member: usize,
-        size_gib: u64,
-        database: &File,
-        send: impl FnMut(u64, Vec<u8>) -> io::Result<()>,
-    ) -> mkext4::Result<()> {
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let uuid = [self.id, self.member_id(member)].map(u64::to_be_bytes);
         let seconds = (self.id / 1_000_000) as i64;
         let mut options = Options::new(
@@ -125,14 +112,9 @@ impl NewCluster {
         writer.fill(state_file, &mut &*state)?;
         writer.fill(log_file, &mut &*log)?;
         writer.fill(snapshot_file, &mut &*snapshot)?;
-        writer.fill(
-            database_file,
-            &mut FromStart {
-                file: database,
-                offset: 0,
-            },
-        )?;
-        writer.finish().map(drop)
+        writer.fill(database_file, &mut FromStart(database, 0))?;
+        writer.finish()?;
+        Ok(())
     }
 
     fn member_id(&self, member: usize) -> u64 {
@@ -228,15 +210,13 @@ impl Log {
 }
 
 /// Reads a file from its start. The volumes of all members are written at the same time from one file.
-struct FromStart<'a> {
-    file: &'a File,
-    offset: u64,
-}
+struct FromStart<'a>(&'a File, u64);
 
 impl Read for FromStart<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read_at(buffer, self.offset)?;
-        self.offset += read as u64;
+        let Self(file, offset) = self;
+        let read = file.read_at(buffer, *offset)?;
+        *offset += read as u64;
         Ok(read)
     }
 }

@@ -8,8 +8,8 @@
 use std::io::Write;
 
 use crate::ReadError;
-use crate::ext4::{Entry, EntryKind, Ext4};
-use crate::protobuf::{Fields, Malformed};
+use crate::ext4::{Ext4, Inode, Kind};
+use crate::protobuf::text;
 
 pub use crate::ext4::ReadVolume;
 
@@ -17,7 +17,6 @@ pub use crate::ext4::ReadVolume;
 const STATE_BYTES_MAX: u64 = 16 * 1024;
 /// Each restore by etcd-manager leaves one more data directory.
 const DIRECTORIES_MAX: usize = 1000;
-const COPIED_AT_ONCE_BYTES: usize = 512 * 1024;
 
 /// What a volume shows of the running etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,25 +36,17 @@ pub struct Member {
 pub fn copy_database(volume: &dyn ReadVolume, target: &mut dyn Write) -> Result<Member, ReadError> {
     let ext4 = Ext4::open(volume)?;
     let state = State::read(&ext4)?;
-    let database = find_database(&ext4, state.as_ref())?;
-    let mut buffer = vec![0; COPIED_AT_ONCE_BYTES];
-    let mut offset = 0;
-    while offset < database.size_bytes {
-        let read = ext4.read_at(&database, offset, &mut buffer)?;
-        target.write_all(&buffer[..read])?;
-        offset += read as u64;
-    }
-    target.flush()?;
+    ext4.copy(&find_database(&ext4, state.as_ref())?, target)?;
     Ok(Member {
         etcd_version: state.map(|state| state.etcd_version),
         is_full: ext4.is_full()?,
     })
 }
 
-fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<Entry, ReadError> {
-    let database_in = |directory: &str| -> Result<Option<Entry>, ReadError> {
+fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<Inode, ReadError> {
+    let database_in = |directory: &str| -> Result<Option<Inode>, ReadError> {
         let found = ext4.find(&format!("{directory}/member/snap/db"))?;
-        Ok(found.filter(|found| found.kind == EntryKind::File))
+        Ok(found.filter(|found| found.kind == Kind::File))
     };
     if let Some(state) = state {
         let directory = format!("/data/{}", state.cluster_token);
@@ -67,8 +58,8 @@ fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<Entry, ReadError>
     }
     let mut databases = Vec::new();
     if let Some(data) = ext4.find("/data")? {
-        for entry in ext4.list(&data)?.into_iter().take(DIRECTORIES_MAX) {
-            databases.extend(database_in(&format!("/data/{}", entry.name))?);
+        for (name, _) in ext4.names(&data)?.into_iter().take(DIRECTORIES_MAX) {
+            databases.extend(database_in(&format!("/data/{name}"))?);
         }
     }
     match databases.len() {
@@ -86,7 +77,6 @@ fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<Entry, ReadError>
 }
 
 /// The contents of `/state`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
     /// The name of the current data directory.
     cluster_token: String,
@@ -96,34 +86,17 @@ struct State {
 impl State {
     /// Returns `None` if the file is missing, or incomplete after a crash, because etcd-manager doesn't sync it to the disk.
     fn read(ext4: &Ext4) -> Result<Option<Self>, ReadError> {
-        let file = ext4.find("/state")?;
-        let Some(file) = file.filter(|file| file.kind == EntryKind::File) else {
-            return Ok(None);
-        };
-        let mut bytes = vec![0; file.size_bytes.min(STATE_BYTES_MAX) as usize];
-        ext4.read_at(&file, 0, &mut bytes)?;
-        let state = Self::decode(&bytes).ok();
-        Ok(state.filter(|state| {
-            let token = &state.cluster_token;
-            !token.is_empty() && !token.contains('/') && !state.etcd_version.is_empty()
-        }))
-    }
-
-    fn decode(message: &[u8]) -> Result<Self, Malformed> {
-        let mut state = Self::default();
-        for field in Fields::new(message) {
-            match field? {
-                (2, cluster) => {
-                    for field in Fields::new(cluster.bytes()?) {
-                        if let (5, token) = field? {
-                            token.text()?.clone_into(&mut state.cluster_token);
-                        }
-                    }
-                }
-                (3, version) => version.text()?.clone_into(&mut state.etcd_version),
-                _ => {}
-            }
+        let is_possible =
+            |file: &Inode| file.kind == Kind::File && file.size_bytes <= STATE_BYTES_MAX;
+        let mut message = Vec::new();
+        if let Some(file) = ext4.find("/state")?.filter(is_possible) {
+            ext4.copy(&file, &mut message)?;
         }
-        Ok(state)
+        let [token, version] = [&[2, 5][..], &[3]].map(|path| text(&message, path).unwrap_or(""));
+        let is_complete = !token.is_empty() && !token.contains('/') && !version.is_empty();
+        Ok(is_complete.then(|| Self {
+            cluster_token: token.to_owned(),
+            etcd_version: version.to_owned(),
+        }))
     }
 }

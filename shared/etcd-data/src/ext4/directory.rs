@@ -5,8 +5,7 @@
 //!
 //! Source: Linux, `fs/ext4/dir.c` (`__ext4_check_dir_entry`), `fs/ext4/namei.c`.
 
-use super::inode::Inode;
-use super::{EntryKind, Ext4, crc32c};
+use super::{Ext4, Inode, Kind, crc32c};
 use crate::ReadError;
 use crate::bytes::{le16, le32};
 
@@ -18,10 +17,10 @@ const HEADER_BYTES: usize = 8;
 const TAIL_START: [u8; 8] = [0, 0, 0, 0, 12, 0, 0, 0xde];
 
 impl Ext4<'_> {
-    /// Lists the names in a directory with their inodes, except `.`, `..` and names that aren't UTF-8.
-    pub(super) fn names(&self, directory: &Inode) -> Result<Vec<(String, u32)>, ReadError> {
-        if directory.kind != EntryKind::Directory {
-            return Err(damaged(directory, "it isn't a directory"));
+    /// Lists the names in a directory with their inodes, except `.`, `..` and names that aren't UTF-8. A file has none.
+    pub(crate) fn names(&self, directory: &Inode) -> Result<Vec<(String, u32)>, ReadError> {
+        if directory.kind != Kind::Directory {
+            return Ok(Vec::new());
         }
         if directory.size_bytes > DIRECTORY_BYTES_MAX {
             return Err(ReadError::unsupported(format!(

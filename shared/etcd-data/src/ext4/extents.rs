@@ -2,8 +2,7 @@
 //!
 //! Source: Linux, `fs/ext4/ext4_extents.h`, `fs/ext4/extents.c` (`__ext4_ext_check`).
 
-use super::inode::Inode;
-use super::{Ext4, crc32c};
+use super::{Ext4, Inode, crc32c};
 use crate::ReadError;
 use crate::bytes::{le16, le32};
 

@@ -3,7 +3,7 @@
 //! Source: Linux, `fs/ext4/ext4.h` (`struct ext4_group_desc`, `struct ext4_inode`).
 
 use super::superblock::SUPERBLOCK_OFFSET;
-use super::{EntryKind, Ext4, crc32c};
+use super::{Ext4, crc32c};
 use crate::ReadError;
 use crate::bytes::{le16, le32};
 
@@ -14,11 +14,19 @@ const CHECKSUM_LOW_AT: usize = 0x7c;
 const CHECKSUM_HIGH_AT: usize = 0x82;
 const FLAG_EXTENTS: u32 = 0x8_0000;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    File,
+    Directory,
+    /// Anything else, such as a symbolic link. It is never followed.
+    Other,
+}
+
 #[derive(Clone, Debug)]
-pub(super) struct Inode {
+pub(crate) struct Inode {
     pub(super) number: u32,
-    pub(super) kind: EntryKind,
-    pub(super) size_bytes: u64,
+    pub(crate) kind: Kind,
+    pub(crate) size_bytes: u64,
     /// The initial value for the checksums of its directory and extent blocks.
     pub(super) checksum_seed: Option<u32>,
     /// The first node of its extent tree.
@@ -34,7 +42,7 @@ pub(super) struct Group {
 
 impl Ext4<'_> {
     /// Reads an inode that is in use.
-    pub(super) fn inode(&self, number: u32) -> Result<Inode, ReadError> {
+    pub(crate) fn inode(&self, number: u32) -> Result<Inode, ReadError> {
         let damaged =
             |what: &str| ReadError::damaged(format!("Inode {number} of the filesystem {what}."));
         if number == 0 || number > self.superblock.inodes {
@@ -54,11 +62,11 @@ impl Ext4<'_> {
             return Err(damaged("is deleted, but a directory refers to it"));
         }
         let kind = match le16(&bytes, 0x0) & 0xf000 {
-            0x8000 => EntryKind::File,
-            0x4000 => EntryKind::Directory,
-            _ => EntryKind::Other,
+            0x8000 => Kind::File,
+            0x4000 => Kind::Directory,
+            _ => Kind::Other,
         };
-        if kind != EntryKind::Other && le32(&bytes, 0x20) & FLAG_EXTENTS == 0 {
+        if kind != Kind::Other && le32(&bytes, 0x20) & FLAG_EXTENTS == 0 {
             return Err(ReadError::unsupported(
                 "The filesystem has files without extents, which aren't supported.",
             ));

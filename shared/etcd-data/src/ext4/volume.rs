@@ -67,7 +67,7 @@ impl<'a> Volume<'a> {
     }
 
     /// Counts the bytes that were read, also those of holes in files.
-    pub(super) fn count(&self, bytes: usize) -> Result<(), ReadError> {
+    fn count(&self, bytes: usize) -> Result<(), ReadError> {
         self.bytes_read.set(self.bytes_read.get() + bytes as u64);
         if self.bytes_read.get() / READS_MAX > self.size_bytes() {
             return Err(ReadError::unsupported(
@@ -82,6 +82,12 @@ impl<'a> Volume<'a> {
         let mut bytes = vec![0; self.block_bytes as usize];
         self.read(block.saturating_mul(self.block_bytes), &mut bytes)?;
         Ok(bytes)
+    }
+
+    /// A block that a file doesn't have.
+    pub(super) fn read_hole(&self) -> Result<Vec<u8>, ReadError> {
+        self.count(self.block_bytes as usize)?;
+        Ok(vec![0; self.block_bytes as usize])
     }
 
     fn read_source(&self, offset: u64, buffer: &mut [u8]) -> Result<(), ReadError> {

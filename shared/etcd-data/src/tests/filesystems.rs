@@ -6,7 +6,7 @@ use std::process::Command;
 use super::{OWN, Random, Volume, volumes};
 use crate::ReadError;
 use crate::bytes::{be32, le32};
-use crate::ext4::{EntryKind, Ext4};
+use crate::ext4::{Ext4, Kind};
 
 /// More files than any of the filesystems has. A damaged filesystem may appear to have any number.
 const FILES_MAX: usize = 5000;
@@ -19,17 +19,22 @@ fn listing(volume: &Volume) -> Result<Vec<String>, ReadError> {
     while let Some((parent, directory)) = directories.pop()
         && lines.len() < FILES_MAX
     {
-        for entry in ext4.list(&directory)? {
-            let (kind, size_bytes) = (entry.kind, entry.size_bytes);
-            let path = format!("{parent}/{}", entry.name);
-            let mut hash = "-".to_owned();
-            if kind == EntryKind::File {
+        for (name, number) in ext4.names(&directory)? {
+            let entry = ext4.inode(number)?;
+            let (kind, path) = (entry.kind, format!("{parent}/{name}"));
+            let (mut size_bytes, mut hash) = (0, "-".to_owned());
+            if kind == Kind::File {
+                size_bytes = entry.size_bytes;
                 let mut bytes = vec![0; size_bytes.min(16 << 20) as usize];
-                ext4.read_at(&entry, 0, &mut bytes)?;
+                match ext4.copy(&entry, &mut &mut bytes[..]) {
+                    // Only the beginning of a huge file fits.
+                    Ok(()) | Err(ReadError::Unreadable(_)) => {}
+                    Err(error) => return Err(error),
+                }
                 hash = format!("{:08x}", crc32c::crc32c(&bytes));
             }
             lines.push(format!("{path} {kind:?} {size_bytes} {hash}"));
-            if kind == EntryKind::Directory {
+            if kind == Kind::Directory {
                 directories.push((path, entry));
             }
         }
@@ -117,7 +122,7 @@ fn a_volume_is_not_read_again_and_again() {
     let ext4 = Ext4::open(&image).unwrap();
     let root = ext4.find("/").unwrap().unwrap();
     let reads = image.size_bytes / 1024;
-    let error = (0..reads).find_map(|_| ext4.list(&root).err());
+    let error = (0..reads).find_map(|_| ext4.names(&root).err());
     assert!(matches!(error, Some(ReadError::Unsupported(_))));
 }
 
