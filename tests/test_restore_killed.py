@@ -42,9 +42,9 @@ def describe(call):
 def describe_record(record):
     """The parts of the record that matter to the next invocation. Ids and times are different in each attempt."""
     latest = record["restores"][-1]
-    members = latest["members"].values()
-    written, created = [sum(member[field] is not None for member in members) for field in ("snapshot", "new")]
-    return record["purpose"], latest["stages"][-1][0], written, created, latest["masters"] is None, len(latest["saved"])
+    volumes = [member["new"] for member in latest["members"].values() if member["new"]]
+    written, created = [sum(new[field] is not None for new in volumes) for field in ("snapshot", "id")]
+    return record["purpose"], latest["stage"], written, created, latest["masters"] is None, len(latest["saved"])
 
 
 def is_recorded(aws, event):

@@ -30,7 +30,16 @@ pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
     for unchecked in &audit.unchecked {
         text += &format!("\n{unchecked}");
     }
-    text += &orphaned_snapshots(audit.orphaned_snapshots);
+    if let OrphanedSnapshots {
+        count: count @ 1..,
+        gib,
+    } = audit.orphaned_snapshots
+    {
+        text += &format!(
+            "\nDLM will never delete {count} snapshots ({gib} GiB), because their volumes or schedules no longer exist or \
+             were replaced."
+        );
+    }
 
     let mut next_steps: Vec<String> = Vec::new();
     if !audit.findings.is_empty() {
@@ -56,20 +65,14 @@ fn summary(audit: &Audit) -> String {
     let Some(worst) = audit.findings.first() else {
         return "OK: no findings".to_owned();
     };
-    let worst_findings = || {
-        audit
-            .findings
-            .iter()
-            .filter(|finding| finding.severity == worst.severity)
-    };
-    let what = if worst_findings().all(|finding| finding.kind == worst.kind) {
+    let findings = audit.findings.iter();
+    let severe = Vec::from_iter(findings.filter(|finding| finding.severity == worst.severity));
+    let what = if severe.iter().all(|finding| finding.kind == worst.kind) {
         <&str>::from(worst.kind).replace('_', " ")
     } else {
-        format!("{} findings", worst_findings().count())
+        format!("{} findings", severe.len())
     };
-    let clusters: BTreeSet<_> = worst_findings()
-        .filter_map(|finding| finding.cluster.as_ref())
-        .collect();
+    let clusters: BTreeSet<_> = severe.iter().flat_map(|finding| &finding.cluster).collect();
     let for_clusters = match (clusters.first(), clusters.len()) {
         (None, _) => String::new(),
         (Some(only), 1) => format!(" for {only}"),
@@ -85,31 +88,6 @@ pub fn backups(summary: &ClusterSummary) -> String {
         (1, Some(only)) => format!("1 backup, from {}", utc(only)),
         (count, Some(latest)) => format!("{count} backups, the latest from {}", utc(latest)),
     }
-}
-
-fn orphaned_snapshots(orphaned: OrphanedSnapshots) -> String {
-    let reasons = [
-        (
-            orphaned.of_old_volumes,
-            "of volumes that no longer exist or were replaced",
-        ),
-        (
-            orphaned.of_old_schedules,
-            "of schedules that were renamed or removed",
-        ),
-    ];
-    let reasons = reasons.iter().filter(|(count, _)| *count > 0);
-    let reasons: Vec<_> = reasons
-        .map(|(count, reason)| format!("{count} {reason}"))
-        .collect();
-    if reasons.is_empty() {
-        return String::new();
-    }
-    let (count, gib) = (orphaned.count, orphaned.gib);
-    format!(
-        "\nDLM will never delete {count} snapshots ({gib} GiB): {}.",
-        reasons.join(", and ")
-    )
 }
 
 fn more(count: usize, shown: usize, what: &str) -> String {

@@ -11,12 +11,14 @@ use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::schedule::{SnapshotSchedule, utc};
 use etcd_backup_core::settings::HOURLY_SCHEDULE_NAME;
+use itertools::Itertools;
 use jiff::Timestamp;
 use maud::{Markup, PreEscaped, html};
 
 use crate::ClusterSummary;
-use crate::account::{ClusterBackups, Context, runs_with_snapshot};
+use crate::account::{Context, runs_with_snapshot};
 use crate::alert::backups;
+use crate::cluster::ClusterBackups;
 use crate::finding::Finding;
 
 /// The documentation that the console shows to people who add the widget to a dashboard.
@@ -44,18 +46,17 @@ const NONE: Look = ("soft", "·", "no snapshot");
 
 /// The widget. It shows the clusters with the worst findings first.
 pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
-    let worst_of = |cluster: &ClusterBackups| {
-        findings
-            .iter()
-            .find(|finding| finding.cluster.as_ref() == Some(&cluster.name))
-    };
-    let mut clusters: Vec<_> = context
-        .clusters
-        .values()
-        .map(|cluster| (cluster, worst_of(cluster)))
-        .collect();
-    clusters.retain(|(cluster, worst)| !cluster.etcd.volumes.is_empty() || worst.is_some());
-    clusters.sort_by_key(|(_, worst)| Reverse(worst.map(|worst| worst.severity)));
+    let mut of_cluster = findings
+        .iter()
+        .into_group_map_by(|finding| finding.cluster.as_ref());
+    let mut clusters = Vec::new();
+    for cluster in context.clusters.values() {
+        let findings = of_cluster.remove(&Some(&cluster.name)).unwrap_or_default();
+        if !cluster.etcd.volumes.is_empty() || !findings.is_empty() {
+            clusters.push((cluster, findings));
+        }
+    }
+    clusters.sort_by_key(|(_, findings)| Reverse(findings.first().map(|worst| worst.severity)));
 
     // The newest runs come first, so that they are visible in a narrow widget.
     let latest_run = context.daily.latest_run(context.now);
@@ -83,8 +84,8 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
                             }
                         }
                     }
-                    @for (cluster, worst) in clusters.iter().take(CLUSTERS_MAX) {
-                        (cluster_rows(context, cluster, *worst, findings, &runs))
+                    @for (cluster, findings) in clusters.iter().take(CLUSTERS_MAX) {
+                        (cluster_rows(context, cluster, findings, &runs))
                     }
                 }
             }
@@ -99,7 +100,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
             ul {
                 @for finding in findings.iter().take(FINDINGS_MAX) { li { (badge(Some(finding))) " " (finding.message) } }
                 @if findings.len() > FINDINGS_MAX { li.soft { "… and " (findings.len() - FINDINGS_MAX) " more findings." } }
-                @if !findings.is_empty() { li.soft { "To see what to do: invoke audit '{}'" } }
+                @if !findings.is_empty() { li.soft { "To see what to do:" br; code { "invoke audit '{}'" } } }
             }
         }
     }
@@ -109,23 +110,22 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
 fn cluster_rows(
     context: &Context,
     cluster: &ClusterBackups,
-    worst: Option<&Finding>,
-    findings: &[Finding],
+    findings: &[&Finding],
     runs: &[Timestamp],
 ) -> Markup {
     html! {
         tbody {
             tr.cluster {
                 th colspan=(runs.len() + 3) {
-                    b { (cluster.name) } " " (badge(worst)) " "
+                    b { (cluster.name) } " " (badge(findings.first().copied())) " "
                     span.soft { (backups(&ClusterSummary::new(cluster))) }
                 }
             }
-            @for key in cluster.etcd.members_of(&cluster.etcd.etcd_clusters()) {
+            @for key in cluster.etcd.etcd_clusters().iter().filter_map(|name| cluster.etcd.members.get(name)).flatten() {
                 tr {
                     th { (key) }
-                    td.note { (note(cluster, &key, findings)) }
-                    @let snapshots = cluster.etcd.snapshots.get(&key).map(Vec::as_slice).unwrap_or_default();
+                    td.note { (note(key, findings)) }
+                    @let snapshots = cluster.etcd.snapshots.get(key).map(Vec::as_slice).unwrap_or_default();
                     @if let Some(schedule) = hourly(context) { (hourly_cell(context, schedule, snapshots)) }
                     @for run in runs { (cell(context, cluster, snapshots, *run)) }
                 }
@@ -176,9 +176,7 @@ fn cell(
 }
 
 fn look(cluster: &ClusterBackups, snapshot: &Snapshot) -> Look {
-    let known = cluster.known;
-    let verdict = known.and_then(|known| known.get(&snapshot.id.as_str().into()));
-    match (snapshot.state, verdict) {
+    match (snapshot.state, cluster.verdict(snapshot.id.as_str())) {
         (SnapshotState::Pending, _) => PENDING,
         (_, Some(Verdict::Damaged(_))) => DAMAGED,
         (_, Some(Verdict::Good(_))) => READ,
@@ -187,10 +185,9 @@ fn look(cluster: &ClusterBackups, snapshot: &Snapshot) -> Look {
 }
 
 /// The kinds of findings about a member.
-fn note(cluster: &ClusterBackups, key: &MemberKey, findings: &[Finding]) -> String {
+fn note(key: &MemberKey, findings: &[&Finding]) -> String {
     let of_member = findings.iter().filter(|finding| {
-        finding.cluster.as_ref() == Some(&cluster.name)
-            && finding.etcd_cluster.as_ref() == Some(&key.etcd_cluster)
+        finding.etcd_cluster.as_ref() == Some(&key.etcd_cluster)
             && finding.member.as_ref() == Some(&key.member)
     });
     let kinds: Vec<&str> = of_member.map(|finding| finding.kind.into()).collect();

@@ -5,31 +5,31 @@ mod volumes;
 
 use std::cmp::Reverse;
 
-use etcd_backup_aws::dlm::{ENABLED, Policy};
+use etcd_backup_aws::dlm::{ENABLED, Policy, keep_or_adopt};
+use etcd_backup_core::backup::Verdict;
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore_event::{Action, Event as RestoreEvent};
+use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::restore_record::{Purpose, Record};
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
+use etcd_backup_core::state_store::Risk;
 use etcd_backup_core::tags::owner;
+use etcd_backup_core::text::NO_KOPS;
+use itertools::Itertools;
 use jiff::SignedDuration;
 use serde_json::json;
 
-use crate::account::{ClusterBackups, Context};
+use crate::account::Context;
+use crate::cluster::ClusterBackups;
 use crate::finding::{Finding, Kind, Severity};
 
 /// Each cluster is checked once a day.
 const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
-/// In a new cluster, etcd-manager hasn't written its files yet.
-const NEW_CLUSTER: SignedDuration = SignedDuration::from_hours(1);
 /// A member's data may be older than that of the others by this time.
 const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
 
 const APPLY: &str = "invoke converge '{\"action\":\"apply\"}'";
-const NO_KOPS: &str =
-    "nobody may run kops update cluster, kops reconcile cluster or terraform apply";
 
 /// All findings, the worst first.
 pub fn findings(context: &Context) -> Vec<Finding> {
@@ -55,15 +55,16 @@ pub fn findings(context: &Context) -> Vec<Finding> {
         findings.extend(snapshots::retention_wrong(context, cluster));
         findings.extend(state_store_unsafe(context, cluster));
         findings.extend(etcd_warning(context, cluster));
-        let not_restorable = not_restorable(context, cluster, &findings);
-        findings.extend(not_restorable);
+        findings.extend(not_restorable(context, cluster));
     }
     // This leaves out clusters that aren't audited.
     findings.retain(|finding| {
         let cluster = finding.cluster.as_ref();
         cluster.is_none_or(|cluster| !context.off.contains(cluster))
     });
-    wait_for_safe_state_store(&mut findings);
+    for finding in &mut findings {
+        wait_for_safe_state_store(context, finding);
+    }
     findings.sort_by_cached_key(|finding| {
         let (cluster, etcd_cluster) = (finding.cluster.clone(), finding.etcd_cluster.clone());
         let place = (cluster, etcd_cluster, finding.member.clone());
@@ -72,44 +73,29 @@ pub fn findings(context: &Context) -> Vec<Finding> {
     findings
 }
 
-fn has(findings: &[Finding], kind: Kind, cluster: &ClusterName) -> bool {
-    let mut findings = findings.iter();
-    findings.any(|finding| finding.kind == kind && finding.cluster.as_ref() == Some(cluster))
-}
-
 /// While a file is missing in the state store, kops, Terraform or new masters may empty a healthy etcd. So no other advice
 /// may lead to them.
-fn wait_for_safe_state_store(findings: &mut [Finding]) {
-    let is_unsafe = |finding: &&Finding| finding.kind == Kind::StateStoreUnsafe;
-    let clusters = findings.iter().filter(is_unsafe);
-    let clusters: Vec<_> = clusters
-        .filter_map(|finding| finding.cluster.clone())
-        .collect();
-    for finding in findings {
-        let may_empty = [
-            Kind::VolumeMissing,
-            Kind::VolumeDuplicated,
-            Kind::RestoreUnfinished,
-            Kind::NotRestorable,
-        ];
-        if let Some(cluster) = finding
-            .cluster
-            .as_ref()
-            .filter(|name| clusters.contains(name))
-            && may_empty.contains(&finding.kind)
-        {
-            finding.next_step = format!(
-                "First solve state_store_unsafe of {cluster}, because anything else could empty etcd. Then ask again:\n\
-                 invoke audit '{}'",
-                json!({"clusters": [cluster]})
-            );
-        }
+fn wait_for_safe_state_store(context: &Context, finding: &mut Finding) {
+    use Kind::{NotRestorable, RestoreUnfinished, VolumeDuplicated, VolumeMissing};
+    if matches!(
+        finding.kind,
+        VolumeMissing | VolumeDuplicated | RestoreUnfinished | NotRestorable
+    ) && let Some(name) = &finding.cluster
+        && let Some(cluster) = context.clusters.get(name)
+        && let problems = cluster.store_problems(context.now)
+        && problems.iter().any(|(_, found)| found.risk != Risk::None)
+    {
+        finding.next_step = format!(
+            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:\n\
+             invoke audit '{}'",
+            json!({"clusters": [name]})
+        );
     }
 }
 
 /// Another policy that takes snapshots of all etcd volumes.
 fn other_policy<'a>(context: &'a Context) -> Option<&'a Policy> {
-    let mut others = context.account.enabled_policies.iter();
+    let mut others = context.account.policies.enabled.iter();
     others.find(|policy| {
         let mut volumes = context.account.etcd_volumes();
         volumes.all(|volume| policy.targets(&volume.tags))
@@ -138,18 +124,13 @@ fn policy_missing(context: &Context) -> Option<Finding> {
 
 fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let Some((policy, others)) = context.account.policies.split_first() else {
+    let Some((policy, others)) = context.account.policies.ours.split_first() else {
         if let Some(other) = other_policy(context) {
             let message = format!(
                 "The DLM policy {} takes snapshots of all etcd volumes, but converge doesn't manage it.",
                 other.id
             );
-            let next_step = format!(
-                "Keep it as it is, or let converge manage it. For that, give it the right description, and see what would \
-                 change:\naws dlm update-lifecycle-policy --region {} --policy-id {} --description \
-                 '{DLM_POLICY_DESCRIPTION}' && invoke converge '{{\"action\":\"plan\"}}'",
-                context.region, other.id
-            );
+            let next_step = keep_or_adopt(context.region, &other.id);
             findings.push(Finding::new(Kind::PolicyUnmanaged, message, next_step));
         }
         return findings;
@@ -182,7 +163,7 @@ fn restore_unfinished(context: &Context, record: &Record) -> Option<Finding> {
     if record.purpose != Purpose::Restores || !restore.is_overdue(context.now) {
         return None;
     }
-    let (cluster, id, started) = (&record.cluster, &restore.id, utc(restore.started_at()));
+    let (cluster, id, started) = (&record.cluster, &restore.id, utc(restore.started_at));
     let problem = restore
         .problem
         .as_ref()
@@ -191,25 +172,21 @@ fn restore_unfinished(context: &Context, record: &Record) -> Option<Finding> {
         format!("The restore {id} of {cluster} began at {started} and is unfinished. {problem}");
     let next_step = format!(
         "See how to finish the restore. Until then, {NO_KOPS}:\n{}",
-        RestoreEvent::new(Action::Status, cluster).command()
+        Action::Status.command(cluster)
     );
     let finding = Finding::new(Kind::RestoreUnfinished, message.trim_end(), next_step);
     Some(finding.of_cluster(cluster))
 }
 
 /// Says what the latest check has found: what a restore would answer.
-fn not_restorable(
-    context: &Context,
-    cluster: &ClusterBackups,
-    others: &[Finding],
-) -> Option<Finding> {
+fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
     context.settings.restores_table.as_ref()?;
     let (name, now) = (&cluster.name, context.now);
-    let plan = RestoreEvent::new(Action::Plan, name).command();
+    let plan = Action::Plan.command(name);
     let policy = context.account.policy().map(|policy| policy.created);
     let volumes = cluster.volumes().map(|volume| volume.created);
     let last_change = volumes.chain(policy).chain(cluster.restored_at()).max()?;
-    let last_check = cluster.check.map(|check| check.started_at());
+    let last_check = cluster.check.map(|check| check.started_at);
     if now.duration_since(last_check.unwrap_or_default()) > CHECKED_WITHIN {
         let message = format!(
             "Nobody has checked for two days whether {name} could be restored. The function restore does this once a day."
@@ -225,11 +202,11 @@ fn not_restorable(
     );
     let Some(problem) = &check.problem else {
         // Otherwise nobody would hear of it until DLM has deleted the last good backup.
-        let good = check.backup.as_ref()?.backup.at;
+        let good = check.backup.as_ref()?.at;
         let passed_over = check.warnings.first()?;
         let message = format!("{name} has no good backup of the last two days. {passed_over}");
         let finding = Finding::new(Kind::NotRestorable, message, next_step).of_cluster(name);
-        let is_old = check.started_at().duration_since(good) > CHECKED_WITHIN;
+        let is_old = check.started_at.duration_since(good) > CHECKED_WITHIN;
         return is_old.then(|| finding.with_severity(Severity::Warning));
     };
     let severity = match problem.kind {
@@ -241,7 +218,7 @@ fn not_restorable(
         }
         // These have findings of their own.
         ErrorKind::MemberDuplicated | ErrorKind::VolumeWouldBeDeleted => return None,
-        ErrorKind::StateStoreUnsafe if has(others, Kind::StateStoreUnsafe, name) => return None,
+        ErrorKind::StateStoreUnsafe if !cluster.store_problems(now).is_empty() => return None,
         _ => Severity::Warning,
     };
     let message = format!("{name} can't be restored: {}", problem.message);
@@ -250,33 +227,36 @@ fn not_restorable(
 }
 
 fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let is_old = |folder: &&etcd_backup_core::state_store::Folder| {
-        let volumes = cluster.etcd.volumes.iter();
-        let own = volumes.filter(|(key, _)| key.etcd_cluster == folder.etcd_cluster);
-        let mut own = own.flat_map(|(_, volumes)| volumes);
-        own.any(|volume| context.now.duration_since(volume.created) > NEW_CLUSTER)
-    };
-    let folders = cluster.folders.iter().filter(is_old);
-    let problems = folders.flat_map(|folder| folder.problems(context.now));
-    let findings = problems.map(|problem| {
-        Finding::new(Kind::StateStoreUnsafe, &problem.message, &problem.next_step)
+    let problems = cluster.store_problems(context.now).into_iter();
+    let findings = problems.map(|(etcd_cluster, problem)| {
+        Finding::new(Kind::StateStoreUnsafe, problem.message, problem.next_step)
             .of_cluster(&cluster.name)
-            .of_etcd_cluster(&problem.etcd_cluster)
+            .of_etcd_cluster(etcd_cluster)
     });
     findings.collect()
 }
 
 /// What the newest backups show of the running etcd.
 fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let (name, newest) = (&cluster.name, cluster.newest_facts());
-    let mut findings: Vec<Finding> = Vec::new();
-    // All members may have the same problem.
-    for warning in newest.iter().flat_map(|(_, _, facts)| &facts.warnings) {
-        let message = format!("etcd of {name}: {warning}");
-        if !findings.iter().any(|finding| finding.message == message) {
-            let next_step = "Solve it before it stops etcd. The documentation has a section for each problem of etcd.";
-            findings.push(Finding::new(Kind::EtcdWarning, message, next_step).of_cluster(name));
+    let (name, mut findings, mut newest) = (&cluster.name, Vec::new(), Vec::new());
+    for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
+        let snapshots = cluster.etcd.snapshots.get(key).into_iter().flatten();
+        for snapshot in snapshots.filter(|snapshot| snapshot.volume_id == volumes[0].id) {
+            if let Some(Verdict::Good(facts)) = cluster.verdict(snapshot.id.as_str()) {
+                newest.push((key, snapshot.started, facts));
+                break;
+            }
         }
+    }
+    // All members may have the same problem.
+    for warning in newest
+        .iter()
+        .flat_map(|(.., facts)| &facts.warnings)
+        .unique()
+    {
+        let message = format!("etcd of {name}: {warning}");
+        let next_step = "Solve it before it stops etcd. The documentation has a section for each problem of etcd.";
+        findings.push(Finding::new(Kind::EtcdWarning, message, next_step).of_cluster(name));
     }
     let lags = newest
         .iter()

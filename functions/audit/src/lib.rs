@@ -6,6 +6,7 @@ mod account;
 mod alert;
 mod calendar;
 mod checks;
+mod cluster;
 mod finding;
 mod metrics;
 #[cfg(test)]
@@ -22,7 +23,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use account::{Account, ClusterBackups, Context, OrphanedSnapshots};
+use account::{Account, Context, OrphanedSnapshots};
+use cluster::ClusterBackups;
 use finding::Finding;
 
 /// An event that a person or a dashboard wrote.
@@ -95,7 +97,6 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Err(Error::cluster_not_found(unknown));
     }
     context.read_more(&aws).await;
-    context.check_topic(&aws).await;
     let findings = checks::findings(&context);
     if let Some(widget) = event.widget {
         let html = calendar::html(&context, &findings, widget["theme"] == "dark");
@@ -138,11 +139,12 @@ fn read(event: &Value) -> Result<AuditEvent, Error> {
 
 impl ClusterSummary {
     fn new(cluster: &ClusterBackups) -> Self {
+        let backups = cluster.backups();
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
-            backups: cluster.backups().count(),
-            latest_backup: cluster.backups().map(|backup| backup.at).max(),
+            backups: backups.len(),
+            latest_backup: backups.iter().map(|backup| backup.at).max(),
         }
     }
 }

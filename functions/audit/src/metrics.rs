@@ -26,13 +26,8 @@ pub fn lines(audit: &Audit, has_all_clusters: bool) -> Vec<String> {
         }
     }
     if has_all_clusters {
-        let count = |severity| {
-            audit
-                .findings
-                .iter()
-                .filter(|finding| finding.severity == severity)
-                .count()
-        };
+        let severities = audit.findings.iter().map(|finding| finding.severity);
+        let count = |severity| severities.clone().filter(|of| *of == severity).count();
         let metrics = json!([{"Name": "FindingsCritical"}, {"Name": "FindingsWarning"}]);
         lines.push(json!({
             "_aws": metadata(audit, &[], &metrics),

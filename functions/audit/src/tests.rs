@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_aws::dlm::{MANAGED_BY, Policy};
+use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
 use etcd_backup_core::backup::{Facts, Verdict};
 use etcd_backup_core::cluster::{
     Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
@@ -14,7 +14,7 @@ use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::restore_event::{Action, Event as RestoreEvent};
 use etcd_backup_core::restore_record::{Purpose, Record, Restore, Stage};
 use etcd_backup_core::settings::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
-use etcd_backup_core::state_store::Folder;
+use etcd_backup_core::state_store::{CREATED, Folder, SPEC};
 use etcd_backup_core::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
@@ -91,7 +91,10 @@ fn healthy(members: &str) -> Account {
     });
     let known: BTreeMap<BackupId, Verdict> = known.collect();
     let mut account = Account {
-        policies: vec![policy],
+        policies: Policies {
+            ours: vec![policy],
+            enabled: vec![],
+        },
         snapshots,
         volumes,
         ..Account::default()
@@ -135,8 +138,7 @@ fn volume(etcd_cluster: &str, member: &str, members: &str) -> Volume {
             iops: None,
             throughput: None,
         },
-        encrypted: false,
-        kms_key_id: None,
+        encryption: None,
         attachment: Some(Attachment {
             instance: format!("i-{member}").as_str().into(),
             device: "/dev/xvdu".to_owned(),
@@ -172,8 +174,7 @@ fn snapshot(volume: &Volume, schedule: &str, started: Timestamp) -> Snapshot {
         state: SnapshotState::Completed,
         started,
         size_gib: 20,
-        encrypted: false,
-        kms_key_id: None,
+        encryption: None,
         tags: tags.into(),
     }
 }
@@ -189,10 +190,9 @@ fn add_record<'a>(
         time(stages[0].1),
     );
     restore.id = "r-1".into();
-    restore.stages = stages
-        .iter()
-        .map(|(stage, at)| (*stage, time(at)))
-        .collect();
+    for (stage, at) in stages {
+        restore.begin(*stage, time(at));
+    }
     let mut record = Record::new("k8s".into(), purpose);
     record.add(restore, Timestamp::UNIX_EPOCH);
     account.table.records.push(record);
@@ -363,8 +363,8 @@ fn missing_snapshots() {
 
     // These changes explain it.
     let changes: [Change; 5] = [
-        |account| account.policies[0].created = time("22T06:01"),
-        |account| account.policies[0].modified = time("22T06:01"),
+        |account| account.policies.ours[0].created = time("22T06:01"),
+        |account| account.policies.ours[0].modified = time("22T06:01"),
         |account| volume_of(account, "vol-main-b").created = time("22T06:01"),
         |account| {
             restored(
@@ -399,7 +399,7 @@ fn missing_snapshots() {
     // A changed policy doesn't explain a gap of more than 48 hours.
     let with_changed_policy = |since: &str| {
         found(|account| {
-            account.policies[0].modified = time("22T06:01");
+            account.policies.ours[0].modified = time("22T06:01");
             remove_since(account, "vol-main-b", since);
         })
     };
@@ -452,12 +452,12 @@ fn an_audit_of_one_cluster_has_the_same_findings() {
 
 #[test]
 fn wrong_policies_and_restores() {
-    assert_snapshot!(found(|account| account.policies.clear()), @"policy_missing");
-    assert_snapshot!(found(|account| account.policies[0].state = "DISABLED".to_owned()), @"policy_missing");
-    assert_snapshot!(found(|account| account.policies.push(account.policies[0].clone())), @"policy_unmanaged");
+    assert_snapshot!(found(|account| account.policies.ours.clear()), @"policy_missing");
+    assert_snapshot!(found(|account| account.policies.ours[0].state = "DISABLED".to_owned()), @"policy_missing");
+    assert_snapshot!(found(|account| account.policies.ours.push(account.policies.ours[0].clone())), @"policy_unmanaged");
     // Until it is adopted, only a gap of 48 hours matters.
     assert_snapshot!(found(|account| {
-        account.policies[0].tags.clear();
+        account.policies.ours[0].tags.clear();
         remove_since(account, "vol", "21T12:00");
         tag_snapshots(account, "01T00:00", "SnapshotCreator", None);
     }), @"policy_unmanaged");
@@ -509,8 +509,7 @@ fn clusters_that_could_not_be_restored() {
         add_record(account, Purpose::Plan, &[(Stage::Planned, "22T07:10")]);
     }), @"");
 
-    let last_check =
-        |at: &str| found(|account| check(account).stages = vec![(Stage::Planned, time(at))]);
+    let last_check = |at: &str| found(|account| check(account).started_at = time(at));
     assert_snapshot!(last_check("20T07:30"), @"");
     assert_snapshot!(last_check("20T07:29"), @"not_restorable");
     assert_snapshot!(found(|account| account.table.records.clear()), @"not_restorable");
@@ -589,29 +588,48 @@ fn blank_volumes_took_the_place_of_those_with_the_data() {
     }), @"");
 }
 
-#[test]
-fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
+/// The findings if `main` has lost the volumes of these members, and has these files in the state store.
+fn with_files(lost: &str, files: &[&str]) -> Vec<Finding> {
     let account = healthy("a,b,c");
     let settings = Settings::read(&|_| None).unwrap();
     let mut context = Context::new(&settings, "eu-west-2", time(NOW), &account);
     let cluster = context.clusters.get_mut(&"k8s".into()).unwrap();
-    let lost = MemberKey::new("main", "b");
-    cluster.etcd.volumes.remove(&lost);
+    for member in lost.split(',') {
+        cluster.etcd.volumes.remove(&MemberKey::new("main", member));
+    }
     cluster.folders.push(Folder {
         created: None,
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),
         url: "s3://store/k8s/backups/etcd/main".to_owned(),
-        files: ["2026-11-22T07:15:00Z-000042/_etcd_backup.meta".to_owned()].into(),
+        region: "eu-west-2".to_owned(),
+        files: files.iter().map(|file| (*file).to_owned()).collect(),
         expirations: BTreeMap::new(),
     });
-    let findings = checks::findings(&context);
-    let kinds: Vec<&str> = findings.iter().map(|finding| finding.kind.into()).collect();
-    assert_eq!(kinds, ["state_store_unsafe", "volume_missing"]);
-    assert_snapshot!(findings[1].next_step, @r#"
-    First solve state_store_unsafe of k8s, because anything else could empty etcd. Then ask again:
-    invoke audit '{"clusters":["k8s"]}'
-    "#);
+    checks::findings(&context)
+}
+
+#[test]
+fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
+    for lost in ["b", "a,b,c"] {
+        let findings = with_files(lost, &["2026-11-22T07:15:00Z-000042/_etcd_backup.meta"]);
+        let kinds: Vec<&str> = findings.iter().map(|finding| finding.kind.into()).collect();
+        assert_eq!(kinds, ["state_store_unsafe", "volume_missing"]);
+        assert_eq!(
+            findings[1].next_step,
+            "First solve state_store_unsafe of k8s, because anything else could empty etcd. Then ask again:\n\
+             invoke audit '{\"clusters\":[\"k8s\"]}'"
+        );
+    }
+}
+
+/// Without a quorum, etcd-manager makes no backups. Only a restore can solve that.
+#[test]
+fn old_backups_of_kops_do_not_hide_the_advice_to_restore() {
+    let backup = "2026-11-20T07:15:00Z-000042/_etcd_backup.meta";
+    let findings = with_files("a,b", &[backup, CREATED, SPEC]);
+    assert_eq!(findings[0].kind, finding::Kind::StateStoreUnsafe);
+    assert!(findings[1].next_step.starts_with("Restore the cluster."));
 }
 
 #[test]
@@ -633,7 +651,7 @@ fn retention_wrong() {
     // The first of the last 14 runs was on the 9th.
     let changes: [fn(&mut Account, &str); 3] = [
         |account, at| volume_of(account, "vol-main-a").created = time(at),
-        |account, at| account.policies[0].modified = time(at),
+        |account, at| account.policies.ours[0].modified = time(at),
         |account, at| {
             restored(
                 account,
@@ -668,7 +686,7 @@ fn snapshot_tag_wrong() {
     assert_snapshot!(found(untag(NAME)), @"");
     assert_snapshot!(found(|account| {
         untag(CLUSTER)(account);
-        account.policies[0].modified = time("22T06:31");
+        account.policies.ours[0].modified = time("22T06:31");
     }), @"");
 }
 
@@ -857,7 +875,7 @@ fn advice_on_backups() {
 
 #[test]
 fn advice_on_policies_and_restores() {
-    assert_snapshot!(text("a", |account| account.policies.clear()), @r#"
+    assert_snapshot!(text("a", |account| account.policies.ours.clear()), @r#"
     CRITICAL policy_missing: The DLM policy "etcd data lifecycle policy" doesn't exist.
 
     What to do:
@@ -865,8 +883,8 @@ fn advice_on_policies_and_restores() {
     invoke converge '{"action":"apply"}'
     "#);
     assert_snapshot!(text("a", |account| {
-        account.policies[0].state = "ERROR".to_owned();
-        account.policies[0].status_message = "The role can't be assumed.".to_owned();
+        account.policies.ours[0].state = "ERROR".to_owned();
+        account.policies.ours[0].status_message = "The role can't be assumed.".to_owned();
     }), @r#"
     CRITICAL policy_missing: The DLM policy policy-1 takes no snapshots, because its state is ERROR. The role can't be assumed.
 
@@ -875,9 +893,9 @@ fn advice_on_policies_and_restores() {
     invoke converge '{"action":"apply"}'
     "#);
     assert_snapshot!(text("a", |account| {
-        account.policies[0].tags.clear();
-        let other = Policy { id: "policy-2".to_owned(), ..account.policies[0].clone() };
-        account.policies.push(other);
+        account.policies.ours[0].tags.clear();
+        let other = Policy { id: "policy-2".to_owned(), ..account.policies.ours[0].clone() };
+        account.policies.ours.push(other);
     }), @r#"
     WARNING policy_unmanaged: converge doesn't manage the DLM policy policy-1 yet.
     WARNING policy_unmanaged: There is another DLM policy for the etcd volumes: policy-2. policy-1 is enough.
@@ -933,7 +951,7 @@ fn the_text_names_what_is_no_finding() {
 
     k8s: 2 volumes, 44 backups, the latest from 2026-11-22 06:30 UTC
     A record of x can't be read, so findings may ignore its restores.
-    DLM will never delete 3 snapshots (60 GiB): 1 of volumes that no longer exist or were replaced, and 2 of schedules that were renamed or removed.
+    DLM will never delete 3 snapshots (60 GiB), because their volumes or schedules no longer exist or were replaced.
     ");
 }
 
@@ -946,7 +964,7 @@ fn the_subject_says_how_bad_and_where() {
     };
     assert_snapshot!(subject(|account| remove_since(account, "vol", "22T06:00")), @"CRITICAL: snapshot missing for k8s in eu-west-2, account 123456789012");
     assert_snapshot!(subject(|account| {
-        account.policies[0].state = "DISABLED".to_owned();
+        account.policies.ours[0].state = "DISABLED".to_owned();
         lose(account, &["vol-main-b"]);
     }), @"CRITICAL: 2 findings for k8s in eu-west-2, account 123456789012");
 }

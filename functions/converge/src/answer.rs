@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
+use etcd_backup_aws::dlm::keep_or_adopt;
 use serde::Serialize;
 
 use crate::desired::Desired;
@@ -83,14 +83,11 @@ pub const HOW_TO_ADOPT: &str = "If Terraform manages them, first remove them fro
 
 fn warnings(actual: &Actual) -> Vec<String> {
     let mut warnings = Vec::new();
-    if !actual.other_policies.is_empty() {
+    if let Some(first) = actual.other_policies.first() {
         warnings.push(format!(
-            "Other DLM policies already take snapshots of these volumes: {}. Keep them as they are, or let converge manage \
-             one. For that, give it the right description, and see what would change:\naws dlm update-lifecycle-policy \
-             --region {} --policy-id {} --description '{DLM_POLICY_DESCRIPTION}' && invoke converge '{{\"action\":\"plan\"}}'",
+            "Other DLM policies already take snapshots of these volumes: {}. {}",
             actual.other_policies.join(", "),
-            actual.region,
-            actual.other_policies[0],
+            keep_or_adopt(&actual.region, first)
         ));
     }
     let [ours, others @ ..] = &actual.dlm_policies[..] else {

@@ -70,7 +70,7 @@ async fn write_dlm_policy(
     }
     // Another invocation may have created it in the meantime. With a second policy, every volume would get two
     // snapshots.
-    match dlm::our_policies(aws).await?.into_iter().next() {
+    match dlm::policies(aws).await?.ours.into_iter().next() {
         Some(policy) => Ok(policy.id),
         None => dlm::create_policy(aws, &desired.role_arn, details).await,
     }

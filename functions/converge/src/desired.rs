@@ -4,7 +4,7 @@ use aws_sdk_dlm::types::{
     CreateRule, IntervalUnitValues, PolicyDetails, ResourceTypeValues, RetainRule,
     RetentionIntervalUnitValues, Schedule, Tag,
 };
-use etcd_backup_aws::dlm::our_schedule;
+use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::schedule::{SnapshotSchedule, TIME_FORMAT};
 use etcd_backup_core::settings::{HOURLY_SCHEDULE_NAME, Settings};
 use serde_json::{Value, json};
@@ -133,12 +133,8 @@ fn policy_details(
     actual: Option<PolicyDetails>,
     warnings: &mut Vec<String>,
 ) -> PolicyDetails {
-    let new = || {
-        PolicyDetails::builder()
-            .resource_types(ResourceTypeValues::Volume)
-            .build()
-    };
-    let mut details = actual.unwrap_or_else(new);
+    let new = PolicyDetails::builder().resource_types(ResourceTypeValues::Volume);
+    let mut details = actual.unwrap_or(new.build());
     set_tags(&mut details.target_tags, &settings.target_tags);
 
     let schedules = details.schedules.get_or_insert_default();
@@ -214,12 +210,8 @@ fn set_rules(
 
 /// Replaces the tags, unless they are the same in another order.
 fn set_tags(tags: &mut Option<Vec<Tag>>, wanted: &[(String, String)]) {
-    let wanted: Vec<_> = wanted
-        .iter()
-        .map(|(key, value)| Tag::builder().key(key).value(value).build())
-        .collect();
-    let actual = tags.as_deref().unwrap_or_default();
-    if actual.len() != wanted.len() || !wanted.iter().all(|tag| actual.contains(tag)) {
-        *tags = Some(wanted);
+    if pairs(tags.as_deref().unwrap_or_default()) != wanted.iter().cloned().collect() {
+        let tag = |(key, value): &(String, String)| Tag::builder().key(key).value(value).build();
+        *tags = Some(wanted.iter().map(tag).collect());
     }
 }

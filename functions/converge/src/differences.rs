@@ -1,10 +1,11 @@
 //! Compares the actual resources with the desired ones.
 
 use aws_sdk_dlm::types::Tag;
-use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy, our_schedule};
+use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy, our_schedule, pairs};
 use etcd_backup_core::settings::{
     DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, Settings,
 };
+use etcd_backup_core::text::list;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -183,30 +184,19 @@ fn policy_fields(policy: &Policy) -> Fields {
     ];
     for name in [SCHEDULE_NAME, HOURLY_SCHEDULE_NAME] {
         let schedule = our_schedule(details.schedules(), name);
-        let create_rule = schedule.and_then(|schedule| schedule.create_rule());
-        let retain_rule = schedule.and_then(|schedule| schedule.retain_rule());
+        let create = schedule.and_then(|schedule| schedule.create_rule());
+        let interval = create.and_then(|rule| rule.interval());
+        let times = create.map(|rule| rule.times().join(", "));
+        let cron_expression = create.and_then(|rule| rule.cron_expression());
+        let count = schedule.and_then(|schedule| schedule.retain_rule()?.count());
+        let copy_tags = schedule.and_then(|schedule| schedule.copy_tags());
         let tags_to_add = schedule.map(|schedule| schedule.tags_to_add());
         let of_schedule = [
-            (
-                "create_rule.interval",
-                text(create_rule.and_then(|rule| rule.interval())),
-            ),
-            (
-                "create_rule.times",
-                text(create_rule.map(|rule| rule.times().join(", "))),
-            ),
-            (
-                "create_rule.cron_expression",
-                text(create_rule.and_then(|rule| rule.cron_expression())),
-            ),
-            (
-                "retain_rule.count",
-                text(retain_rule.and_then(|rule| rule.count())),
-            ),
-            (
-                "copy_tags",
-                text(schedule.and_then(|schedule| schedule.copy_tags())),
-            ),
+            ("create_rule.interval", text(interval)),
+            ("create_rule.times", text(times)),
+            ("create_rule.cron_expression", text(cron_expression)),
+            ("retain_rule.count", text(count)),
+            ("copy_tags", text(copy_tags)),
             ("tags_to_add", tag_list(tags_to_add.unwrap_or_default())),
         ];
         fields.extend(of_schedule.map(|(field, value)| (format!("{name}, {field}"), value)));
@@ -215,10 +205,10 @@ fn policy_fields(policy: &Policy) -> Fields {
 }
 
 fn tag_list(tags: &[Tag]) -> String {
-    let pair = |tag: &Tag| Some(format!("{}={}", tag.key()?, tag.value()?));
-    let mut tags: Vec<_> = tags.iter().filter_map(pair).collect();
-    tags.sort();
-    text(Some(tags.join(", ")))
+    let tags = pairs(tags).into_iter();
+    text(Some(list(
+        tags.map(|(key, value)| format!("{key}={value}")),
+    )))
 }
 
 fn text(value: Option<impl ToString>) -> String {

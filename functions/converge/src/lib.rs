@@ -125,39 +125,31 @@ fn situation(actual: &Actual, changes: &[Change]) -> Situation {
 }
 
 async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Actual, AwsError> {
-    let (role, attached_policies, iam_policy, dlm_policies) = tokio::try_join!(
+    let (role, attached_policies, iam_policy, policies) = tokio::try_join!(
         iam::role(aws, &settings.role_name),
         iam::attached_policies(aws, &settings.role_name),
         iam::policy_document(aws, iam_policy_arn),
-        dlm::our_policies(aws),
+        dlm::policies(aws),
     )?;
-    let other_policies = if dlm_policies.is_empty() {
-        let enabled = dlm::enabled_policies(aws).await?.into_iter();
-        let others = enabled.filter(|policy| takes_etcd_snapshots(settings, policy));
-        others.map(|policy| policy.id).collect()
-    } else {
-        Vec::new()
-    };
+    let enabled = policies.enabled.into_iter();
+    let others =
+        enabled.filter(|other| policies.ours.is_empty() && takes_etcd_snapshots(settings, other));
     Ok(Actual {
         region: aws.region(),
         role,
         attached_policies,
         iam_policy,
-        dlm_policies,
-        other_policies,
+        other_policies: others.map(|policy| policy.id).collect(),
+        dlm_policies: policies.ours,
     })
 }
 
 /// Whether a policy has a target tag that etcd volumes have.
 fn takes_etcd_snapshots(settings: &Settings, policy: &Policy) -> bool {
-    let targets = policy.details.target_tags().iter();
-    let mut targets =
-        targets.filter_map(|tag| Some((tag.key()?.to_owned(), tag.value()?.to_owned())));
-    targets.any(|target| {
-        settings.target_tags.contains(&target)
-            || target.0 == tags::CLUSTER
-            || ["k8s.io/", tags::CLUSTER_OWNED]
-                .iter()
-                .any(|prefix| target.0.starts_with(prefix))
+    let prefixes = ["k8s.io/", tags::CLUSTER_OWNED];
+    dlm::pairs(policy.details.target_tags()).iter().any(|tag| {
+        settings.target_tags.contains(tag)
+            || tag.0 == tags::CLUSTER
+            || prefixes.iter().any(|prefix| tag.0.starts_with(prefix))
     })
 }

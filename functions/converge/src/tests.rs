@@ -425,7 +425,7 @@ fn without_consent_the_plan_says_how_to_go_on() {
     To change:
       create dlm-policy "etcd data lifecycle policy"
 
-    Warning: Other DLM policies already take snapshots of these volumes: policy-0b. Keep them as they are, or let converge manage one. For that, give it the right description, and see what would change:
+    Warning: Other DLM policies already take snapshots of these volumes: policy-0b. Keep policy-0b as it is, or let converge manage it. For that, give it the right description, and see what would change:
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && invoke converge '{"action":"plan"}'
     "#);
 }

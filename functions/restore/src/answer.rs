@@ -7,7 +7,7 @@ use etcd_backup_core::restore_event::{Action, Event};
 use etcd_backup_core::restore_record::{Purpose, Record, Restore, Stage};
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::volume_name;
-use etcd_backup_core::text::list;
+use etcd_backup_core::text::{NO_KOPS, list};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -69,7 +69,7 @@ fn list_text(cluster: &ClusterName, listing: &Listing) -> String {
         "{text}{}\nTo see what a restore of the newest good one would do:\n{}\n\
          For another one, add \"backup\":\"<id>\" or \"at\":\"<time>\".",
         listing.failure_note(),
-        Event::new(Action::Plan, cluster).command()
+        Action::Plan.command(cluster)
     )
 }
 
@@ -112,7 +112,7 @@ pub fn taken_snapshots(cluster: &ClusterName, snapshots: &[(MemberKey, SnapshotI
         "EC2 takes a snapshot of each etcd volume of {cluster} as it is now:{}\nEC2 completes them within some minutes. To \
          see what a restore would do, then:\n{}",
         lines.collect::<String>(),
-        Event::new(Action::Plan, cluster).command()
+        Action::Plan.command(cluster)
     );
     json!({
         "action": "backup",
@@ -122,207 +122,160 @@ pub fn taken_snapshots(cluster: &ClusterName, snapshots: &[(MemberKey, SnapshotI
     })
 }
 
-/// The answer about a plan or a restore. `waits_for` says what an unfinished one waits for.
-pub fn restore(
-    event: &Event,
-    record: &Record,
-    restore: &Restore,
-    waits_for: Option<String>,
-    now: Timestamp,
-) -> Value {
-    let members = restore.members.iter().map(|(key, member)| {
+/// How far a plan or a restore is.
+pub struct Report<'a> {
+    pub record: &'a Record,
+    pub restore: &'a Restore,
+    /// What it waits for, if it is running.
+    pub waits_for: Option<String>,
+    pub now: Timestamp,
+}
+
+impl Report<'_> {
+    /// The answer to an event.
+    pub fn answer(&self, event: &Event) -> Value {
+        let restore = self.restore;
+        let members = restore.members.iter().map(|(key, member)| {
+            json!({
+                "etcd_cluster": key.etcd_cluster,
+                "member": key.member.as_str(),
+                "zone": member.zone,
+                "old_volume_id": member.old.first(),
+                "new_volume_id": member.new_id(),
+            })
+        });
+        let contents = restore.facts.as_ref().map(|facts| &facts.contents);
+        let backup = restore.backup.as_ref().map(|backup| {
+            json!({"id": backup.id, "kind": backup.source.kind(), "at": backup.at, "contents": contents})
+        });
         json!({
-            "etcd_cluster": key.etcd_cluster,
-            "member": key.member.as_str(),
-            "zone": member.zone,
-            "old_volume_id": member.old.first(),
-            "new_volume_id": member.new,
+            "action": event.action,
+            "cluster": event.cluster,
+            "restore_id": restore.id,
+            "stage": restore.stage,
+            "problem": restore.problem.as_ref().map(|problem| &problem.message),
+            "backup": backup,
+            "members": members.collect::<Vec<_>>(),
+            "masters": restore.masters.clone().unwrap_or_default(),
+            "text": self.text(),
+            "next_steps": self.next_steps(),
+            "warnings": restore.warnings,
         })
-    });
-    let backup = restore.backup.as_ref().map(|chosen| {
-        let backup = &chosen.backup;
-        json!({"id": backup.id, "kind": backup.source.kind(), "at": backup.at, "contents": chosen.contents})
-    });
-    let problem = restore.problem.as_ref();
-    json!({
-        "action": event.action,
-        "cluster": event.cluster,
-        "restore_id": restore.id,
-        "stage": restore.stage(),
-        "problem": problem.map(|problem| &problem.message),
-        "backup": backup,
-        "members": members.collect::<Vec<_>>(),
-        "masters": restore.masters.clone().unwrap_or_default(),
-        "text": text(record, restore, waits_for, now),
-        "next_steps": next_steps(record, restore),
-        "warnings": restore.warnings,
-    })
-}
+    }
 
-/// The answer for a person to read.
-pub fn text(
-    record: &Record,
-    restore: &Restore,
-    waits_for: Option<String>,
-    now: Timestamp,
-) -> String {
-    let mut text = headline(record, restore);
-    if let Some(chosen) = &restore.backup {
-        let Backup { at, id, source, .. } = &chosen.backup;
-        text += &format!("\nBackup: {at}, {} {id}", source.kind());
-        if let Some(contents) = &chosen.contents {
-            text += &format!("\nContents: {contents}");
+    /// The answer for a person to read. It only changes when something has happened.
+    pub fn text(&self) -> String {
+        let (restore, mut text) = (self.restore, self.headline());
+        if let Some(Backup { at, id, source, .. }) = &restore.backup {
+            text += &format!("\nBackup: {at}, {} {id}", source.kind());
         }
-    }
-    if matches!(restore.stage(), Stage::Planned | Stage::Done) {
-        for (key, member) in &restore.members {
-            let old = member.old.first().map_or("no volume", |old| old.as_str());
-            let has_data = key.is_main() || restore.event.copy;
-            let new = match (&member.new, &member.creation) {
-                (Some(new), _) => format!("{new} in {}", member.zone),
-                (None, Some(_)) if has_data => format!("a new volume in {}", member.zone),
-                (None, Some(_)) => format!("a new volume in {}, without old data", member.zone),
-                (None, None) => "no volume".to_owned(),
-            };
-            text += &format!("\n  {key}: {old} -> {new}");
+        if let Some(facts) = &restore.facts {
+            text += &format!("\nContents: {}", facts.contents);
         }
-    }
-    for warning in &restore.warnings {
-        text += &format!("\nWarning: {warning}");
-    }
-    if restore.stage() != Stage::Planned {
-        text += &stage_lines(restore, now);
-    }
-    if let Some(problem) = &restore.problem {
-        text += &format!("\nProblem: {problem}");
-    } else if restore.is_unfinished() {
-        text += &format!("\nNow: {}", title(restore.stage()));
-        if restore.stage() == Stage::Reading {
-            text += ", or waiting until EC2 has completed it";
+        if matches!(restore.stage, Stage::Planned | Stage::Done) {
+            for (key, member) in &restore.members {
+                let old = member.old.first().map_or("no volume", |old| old.as_str());
+                let new = match member.new_id() {
+                    Some(new) => format!("{new} in {}", member.zone),
+                    None if member.new.is_none() => "no volume".to_owned(),
+                    None if key.is_main() || restore.event.copy => {
+                        format!("a new volume in {}", member.zone)
+                    }
+                    None => format!("a new volume in {}, without old data", member.zone),
+                };
+                text += &format!("\n  {key}: {old} -> {new}");
+            }
         }
-        text.extend(waits_for.map(|what| format!(", {what}")));
-        text.extend(delay(record, restore, now));
+        for warning in &restore.warnings {
+            text += &format!("\nWarning: {warning}");
+        }
+        if let Some(problem) = &restore.problem {
+            text += &format!("\nProblem: {problem}");
+        } else if restore.is_unfinished() {
+            text += &self.progress();
+        }
+        for (number, step) in (1..).zip(self.next_steps()) {
+            text += &format!("\n{number}. {step}");
+        }
+        text
     }
-    for (number, step) in (1..).zip(next_steps(record, restore)) {
-        text += &format!("\n{number}. {step}");
-    }
-    text
-}
 
-/// The first line of the text. The shell function in the runbook reads its first words.
-fn headline(record: &Record, restore: &Restore) -> String {
-    let (cluster, id) = (&restore.event.cluster, &restore.id);
-    let (is_plan, has_problem) = (
-        record.purpose != Purpose::Restores,
-        restore.problem.is_some(),
-    );
-    let plan = format!("{id} to restore {cluster}");
-    let it = format!("The restore {id} of {cluster}");
-    // The masters may have been terminated by a restore that this one has replaced.
-    let newest_first = record.restores.iter().rev();
-    let is_down = newest_first
-        .take_while(|restore| restore.stage() != Stage::Done)
-        .flat_map(|restore| &restore.stages)
-        .any(|(stage, _)| *stage == Stage::ReplacingMasters);
-    let ended = restore.finished_at().map_or_else(String::new, utc);
-    match restore.stage() {
-        Stage::Planned => format!("Plan {plan}. Nothing has been changed."),
-        Stage::Done => format!("{it} is done. It ended at {ended}."),
-        Stage::Replaced => format!("{it} was replaced by a later one."),
-        _ if is_plan && has_problem => {
-            format!("The plan {plan} has failed. Nothing has been changed.")
-        }
-        _ if is_plan => format!("The plan {plan} isn't ready yet. It goes on by itself."),
-        _ if !has_problem => format!("{it} is running. It goes on by itself."),
-        _ if is_down => {
-            format!("{it} has stopped. The API server is probably down until it is done.")
-        }
-        _ => format!("{it} has stopped. It has not changed anything that the cluster uses."),
+    fn is_plan(&self) -> bool {
+        self.record.purpose != Purpose::Restores
     }
-}
 
-/// The lines that say why a restore or plan makes no progress.
-fn delay(record: &Record, restore: &Restore, now: Timestamp) -> Vec<String> {
-    let mut lines = Vec::new();
-    if let Some((since, error)) = restore.long_failure(now) {
-        lines.push(format!(
-            "\nSince {}, AWS has refused this: {error}",
-            utc(*since)
-        ));
+    /// The first line of the text. The shell function in the runbook reads its first words.
+    fn headline(&self) -> String {
+        let restore = self.restore;
+        let (cluster, id) = (&restore.event.cluster, &restore.id);
+        let plan = format!("{id} to restore {cluster}");
+        let it = format!("The restore {id} of {cluster}");
+        // The masters may have been terminated by a restore that this one has replaced.
+        let newest_first = self.record.restores.iter().rev();
+        let is_down = newest_first
+            .take_while(|restore| restore.stage != Stage::Done)
+            .any(|restore| restore.has_touched_cluster);
+        let (began, ended) = (utc(restore.started_at), utc(restore.stage_began_at));
+        match (restore.stage, self.is_plan(), &restore.problem) {
+            (Stage::Planned, ..) => format!("Plan {plan}. Nothing has been changed."),
+            (Stage::Done, ..) => format!("{it} is done. It ended at {ended}."),
+            (Stage::Replaced, true, _) => format!("The plan {plan} was replaced by a later one."),
+            (Stage::Replaced, ..) => format!("{it} was replaced by a later one."),
+            (_, true, None) => format!("The plan {plan} isn't ready yet. It goes on by itself."),
+            (_, true, _) => format!("The plan {plan} has failed. Nothing has been changed."),
+            (.., None) => format!("{it} has been running since {began}. It goes on by itself."),
+            _ if is_down => {
+                format!("{it} has stopped. The API server is probably down until it is done.")
+            }
+            _ => format!("{it} has stopped. It has not changed anything that the cluster uses."),
+        }
     }
-    let worked_until = record.locked_until.unwrap_or_default();
-    if now.duration_since(worked_until.max(restore.started_at())) >= WORKED_ON_EVERY {
-        let go_on = match record.purpose {
-            Purpose::Restores => restore.command(Action::Restore),
-            Purpose::Plan | Purpose::Check => restore.event.as_plan().command(),
+
+    /// The lines that say what a running restore or plan waits for, and why it makes no progress.
+    fn progress(&self) -> String {
+        let restore = self.restore;
+        let mut text = match restore.stage {
+            Stage::Reading => {
+                "\nNow: reading the backup, or waiting until EC2 has completed it".to_owned()
+            }
+            stage => format!("\nNow: {}", <&str>::from(stage).replace('_', " ")),
         };
-        lines.push(format!(
-            "\nNobody has worked on it for 3 minutes, so the schedule of the function is possibly switched off. This works on it:\n{go_on}"
-        ));
-    }
-    lines
-}
-
-/// How long each stage took, or takes so far.
-fn stage_lines(restore: &Restore, now: Timestamp) -> String {
-    let mut lines = String::new();
-    let ends = restore.stages.iter().skip(1).map(|(_, at)| *at);
-    let end_of_last = restore.is_unfinished().then_some(now);
-    for ((stage, began), ended) in restore.stages.iter().zip(ends.chain(end_of_last)) {
-        let seconds = ended.duration_since(*began).as_secs();
-        let (minutes, seconds) = (seconds / 60, seconds % 60);
-        lines += &format!("\n  {}: {minutes} min {seconds} s", title(*stage));
-    }
-    lines
-}
-
-fn title(stage: Stage) -> String {
-    match stage {
-        Stage::Reading => "reading the backup".to_owned(),
-        stage => <&str>::from(stage).replace('_', " "),
-    }
-}
-
-/// What the user should do next, in order.
-fn next_steps(record: &Record, restore: &Restore) -> Vec<String> {
-    let cluster = &restore.event.cluster;
-    let go_on = restore.command(Action::Restore);
-    let plan = Event::new(Action::Plan, cluster).command();
-    match restore.stage() {
-        // The problem has the next step.
-        Stage::Planned if restore.problem.is_some() => Vec::new(),
-        Stage::Planned => before_restore(restore, &go_on),
-        Stage::Done if record.latest() == Some(restore) => after_restore(restore),
-        Stage::Done | Stage::Replaced => Vec::new(),
-        Stage::Reading if restore.problem.is_some() => {
-            let plan = restore.event.as_plan().command();
-            vec![format!("Solve the problem. Then make a new plan:\n{plan}")]
+        text.extend(self.waits_for.iter().map(|what| format!(", {what}")));
+        if let Some((since, error)) = restore.long_failure(self.now) {
+            text += &format!("\nSince {}, AWS has refused this: {error}", utc(*since));
         }
-        Stage::Reading if record.purpose != Purpose::Restores => Vec::new(),
-        _ => {
-            let mut steps = vec![
-                "Until it is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply.".to_owned(),
-            ];
-            if restore.problem.is_some() {
-                steps.push(format!("Solve the problem. Then go on:\n{go_on}"));
+        let worked_until = self.record.locked_until.unwrap_or_default();
+        if self.now >= worked_until.max(restore.started_at) + WORKED_ON_EVERY {
+            let go_on = if self.is_plan() {
+                restore.event.as_plan().command()
+            } else {
+                restore.command(Action::Restore)
+            };
+            text += &format!(
+                "\nNobody has worked on it for 3 minutes, so the schedule of the function is possibly switched off. This works on it:\n{go_on}"
+            );
+        }
+        text
+    }
+
+    /// What the user should do next, in order.
+    fn next_steps(&self) -> Vec<String> {
+        let (restore, has_problem) = (self.restore, self.restore.problem.is_some());
+        match restore.stage {
+            Stage::Planned if !has_problem => before_restore(restore),
+            Stage::Done if self.record.latest() == Some(restore) => after_restore(restore),
+            Stage::Reading if has_problem => {
+                let plan = restore.event.as_plan().command();
+                vec![format!("Solve the problem. Then make a new plan:\n{plan}")]
             }
-            if restore.problem.is_some() && restore.stage() == Stage::ReplacingMasters {
-                steps.push(format!(
-                    "If the API server still works, going on loses the changes since the backup. To keep them, first take a \
-                     new backup, and then carry out a new plan instead:\n{}",
-                    Event::new(Action::Backup, cluster).command()
-                ));
-            }
-            steps.push(format!(
-                "To restore another backup instead, carry out a new plan:\n{plan}"
-            ));
-            steps
+            _ if restore.is_unfinished() && !self.is_plan() => during_restore(restore),
+            _ => Vec::new(),
         }
     }
 }
 
-fn before_restore(restore: &Restore, go_on: &str) -> Vec<String> {
-    let cluster = &restore.event.cluster;
+fn before_restore(restore: &Restore) -> Vec<String> {
+    let (cluster, go_on) = (&restore.event.cluster, restore.command(Action::Restore));
     let mut main = restore.members.iter().filter(|(key, _)| key.is_main());
     let has_volumes = main.any(|(_, member)| !member.old.is_empty());
     let nodes = if restore.event.copy {
@@ -332,15 +285,34 @@ fn before_restore(restore: &Restore, go_on: &str) -> Vec<String> {
     };
     let mut steps = Vec::new();
     if has_volumes && restore.event.wants_newest() {
-        let backup = Event::new(Action::Backup, cluster);
         steps.push(format!(
             "The etcd volumes still exist. To lose nothing, first take a backup, and then plan again:\n{}",
-            backup.command()
+            Action::Backup.command(cluster)
         ));
     }
     steps.push(format!(
         "Carry out this plan within a day. It replaces all masters. The API server is down for about 10 minutes, and changes \
          since the backup are lost. {nodes}\n{go_on}"
+    ));
+    steps
+}
+
+fn during_restore(restore: &Restore) -> Vec<String> {
+    let (cluster, go_on) = (&restore.event.cluster, restore.command(Action::Restore));
+    let mut steps = vec![format!("Until it is done, {NO_KOPS}.")];
+    if restore.problem.is_some() {
+        steps.push(format!("Solve the problem. Then go on:\n{go_on}"));
+    }
+    if restore.problem.is_some() && restore.stage == Stage::ReplacingMasters {
+        steps.push(format!(
+            "If the API server still works, going on loses the changes since the backup. To keep them, first take a new \
+             backup, and then carry out a new plan instead:\n{}",
+            Action::Backup.command(cluster)
+        ));
+    }
+    let plan = Action::Plan.command(cluster);
+    steps.push(format!(
+        "To restore another backup instead, carry out a new plan:\n{plan}"
     ));
     steps
 }
@@ -403,7 +375,7 @@ fn terraform_step(restore: &Restore) -> String {
         };
         let address = format!("aws_ebs_volume.{prefix}{name}");
         text += &format!("\nterraform state rm {address}");
-        if let Some(id) = &member.new {
+        if let Some(id) = member.new_id() {
             text += &format!(" && terraform import {address} {id}");
         }
     }

@@ -1,25 +1,23 @@
-//! Chooses the backup to restore, or the snapshots to copy.
-
-use std::collections::BTreeMap;
+//! Chooses the backup to restore.
 
 use etcd_backup_aws::backups::Listing;
 use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_core::backup::{Backup, Backups, Doubt, Next, Verdict};
 use etcd_backup_core::bail;
-use etcd_backup_core::cluster::{Snapshot, SnapshotState, clusters};
+use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::corrections::create_tags;
 use etcd_backup_core::error::{Error, ErrorKind, other_places};
-use etcd_backup_core::ids::{BackupId, ClusterName, MemberKey, RestoreId, SnapshotId};
+use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use etcd_backup_core::restore_event::{Action, Event};
-use etcd_backup_core::restore_record::{ChosenBackup, Record};
+use etcd_backup_core::restore_record::{Record, Restore};
 use etcd_backup_core::tags::{CLUSTER, Tags, cluster_of};
 use jiff::Timestamp;
 
-use crate::tags;
+use crate::{copy, tags};
 
 const DOUBT: &str = "belongs to another Kubernetes cluster than those before it. etcd probably lost its data and began anew.";
 
-/// Chooses the good backup with the newest data. Returns `None` while EC2 is writing a snapshot that may be this one.
+/// Chooses the good backup with the newest data. Chooses none while EC2 is writing a snapshot that may be this one.
 ///
 /// `named` has the backups that the field `backup` of the event stands for.
 ///
@@ -30,9 +28,9 @@ pub async fn backup(
     event: &Event,
     named: &[BackupId],
     listing: &mut Listing<'_>,
-    warnings: &mut Vec<String>,
-) -> Result<Option<ChosenBackup>, Error> {
-    let is_allowed = |backup: &Backup| match event.backup {
+    restore: &mut Restore,
+) -> Result<(), Error> {
+    let is_allowed = |backup: &Backup, _: Option<&str>| match event.backup {
         Some(_) => named.contains(&backup.id),
         None => event.at.is_none_or(|at| backup.at <= at),
     };
@@ -43,9 +41,9 @@ pub async fn backup(
         Next::Nothing if !allowed.all.iter().any(is_awaited) => {
             return Err(no_backup(event, &allowed, listing));
         }
-        _ => return Ok(None),
+        _ => return Ok(()),
     };
-    let at = backup.at;
+    let (at, warnings) = (backup.at, &mut restore.warnings);
     if event.wants_newest() {
         refuse_if_doubtful(event, backup, listing).await?;
         let unread = listing.backups.filter(|older| {
@@ -63,11 +61,8 @@ pub async fn backup(
             "The backup of {at} is used, because newer ones can't be:\n{unusable}"
         ));
     }
-    Ok(Some(ChosenBackup {
-        backup: backup.clone(),
-        contents: Some(facts.contents.clone()),
-        kubernetes_id: facts.kubernetes_id.clone(),
-    }))
+    (restore.backup, restore.facts) = (Some(backup.clone()), Some(facts.clone()));
+    Ok(())
 }
 
 /// Reads older backups until it is clear whether they belong to the same Kubernetes cluster.
@@ -83,7 +78,7 @@ async fn refuse_if_doubtful(
     };
     let instead = loop {
         match listing.backups.doubt(backup) {
-            Doubt::Unknown(older) => listing.read(&older.clone()).await?,
+            Doubt::Unknown(older) => drop(listing.facts(&older.clone()).await?),
             Doubt::No => return Ok(()),
             Doubt::Yes(None) => break "There is no good backup of the earlier cluster.".to_owned(),
             Doubt::Yes(Some(earlier)) => {
@@ -105,16 +100,13 @@ async fn refuse_if_doubtful(
 
 /// The backup with the newest data of a Kubernetes cluster. Its last backup may be of a member that was cut off.
 async fn newest_of_same_cluster(last: Backup, listing: &mut Listing<'_>) -> Result<Backup, Error> {
-    loop {
-        let cluster_of = |backup: &Backup| listing.backups.kubernetes_id(backup);
-        let same = listing.backups.filter(|backup| {
-            backup.at <= last.at && [None, cluster_of(&last)].contains(&cluster_of(backup))
-        });
-        match same.newest(Timestamp::now()) {
-            Next::Read(backup) => listing.read(backup).await?,
-            Next::Take(backup, _) => return Ok(backup.clone()),
-            Next::Wait(_) | Next::Nothing => return Ok(last),
-        }
+    let own = listing.backups.kubernetes_id(&last).map(str::to_owned);
+    let is_same = |backup: &Backup, id: Option<&str>| {
+        backup.at <= last.at && (id.is_none() || id == own.as_deref())
+    };
+    match listing.read_newest(is_same).await?.newest(Timestamp::now()) {
+        Next::Take(backup, _) => Ok(backup.clone()),
+        _ => Ok(last),
     }
 }
 
@@ -128,7 +120,7 @@ fn no_backup(event: &Event, allowed: &Backups, listing: &Listing) -> Error {
     }];
     lines.extend(allowed.unusable(None));
     if allowed.has_unreadable() {
-        lines.push(offer_copy(event));
+        lines.push(copy::offer(event));
     } else {
         lines.push(other_places(cluster));
     }
@@ -137,19 +129,6 @@ fn no_backup(event: &Event, allowed: &Backups, listing: &Listing) -> Error {
         None => ErrorKind::NoBackup,
     };
     Error::new(kind, lines.join("\n") + &listing.failure_note())
-}
-
-/// What to do if the data can't be read or written.
-pub fn offer_copy(event: &Event) -> String {
-    let copy = Event {
-        copy: true,
-        backup: event.named_restore().and(event.backup.clone()),
-        ..event.clone()
-    };
-    format!(
-        "If this can't be solved, copy the volumes as they are. Afterwards, all nodes must be replaced:\n{}",
-        copy.command()
-    )
 }
 
 /// The backups that the field `backup` of an event stands for. Adds them to the listing if it lacks them.
@@ -172,14 +151,14 @@ pub async fn named(
         None => Vec::from_iter(is_snapshot.then(|| id.as_str().into())),
     };
     let mut found = ec2::snapshots_by_id(aws, &wanted).await?;
-    if found.iter().any(Snapshot::is_good) {
-        found.retain(Snapshot::is_good);
+    if found.iter().any(Snapshot::is_usable) {
+        found.retain(Snapshot::is_usable);
     }
     if found.is_empty() {
         bail!(
             InvalidEvent,
             "backup: {cluster} has no backup {id}, or this account may not use it. To see all backups:\n{}{}",
-            Event::new(Action::List, cluster).command(),
+            Action::List.command(cluster),
             listing.failure_note()
         );
     }
@@ -237,31 +216,4 @@ fn check_readable(snapshot: &Snapshot, cluster: &ClusterName, region: &str) -> R
          aws ec2 copy-snapshot --region {region} --source-region {region} --source-snapshot-id {id} {}",
         tags::cli_option(cluster)
     )
-}
-
-/// The snapshot to copy for each member: its newest one, or the one that the named restore has taken.
-pub fn copies(
-    event: &Event,
-    snapshots: &[Snapshot],
-    restores: &Record,
-) -> BTreeMap<MemberKey, SnapshotId> {
-    if let Some(named) = event.named_restore().and_then(|id| restores.find(&id)) {
-        let saved = named.members.iter().filter_map(|(key, member)| {
-            let mut old = member.old.iter();
-            Some((
-                key.clone(),
-                old.find_map(|id| named.saved.get(id)?.clone())?,
-            ))
-        });
-        return saved.collect();
-    }
-    let allowed = snapshots.iter().filter(|snapshot| {
-        let is_early_enough = event.at.is_none_or(|at| snapshot.started <= at);
-        is_early_enough && snapshot.state == SnapshotState::Completed
-    });
-    let etcd = clusters(&[], allowed).remove(&event.cluster);
-    let of_members = etcd.unwrap_or_default().snapshots.into_iter();
-    of_members
-        .map(|(key, newest_first)| (key, newest_first[0].id.clone()))
-        .collect()
 }

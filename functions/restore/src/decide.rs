@@ -16,8 +16,8 @@ const PLAN_EXPIRES_AFTER: SignedDuration = SignedDuration::from_hours(24);
 pub enum Decision<'a> {
     /// Return the state of this restore.
     Answer(&'a Restore),
-    /// Continue the latest restore or plan.
-    Continue,
+    /// Continue this restore or plan, which is the latest.
+    Continue(&'a Restore),
     /// Begin this restore or plan.
     Start(Box<Restore>),
 }
@@ -86,11 +86,32 @@ pub fn plan<'a>(event: &Event, plan: &'a Record, now: Timestamp) -> Decision<'a>
     }
 }
 
+/// Finds the restore or plan that an event asks about: the named one, or an unfinished restore, or the latest.
+pub fn status<'a>(
+    event: &Event,
+    restores: &'a Record,
+    plans: &'a Record,
+) -> Result<(&'a Record, &'a Restore), Error> {
+    let mut records = [restores, plans].into_iter();
+    if let Some(id) = &event.restore_id {
+        let found = records.find_map(|record| Some((record, record.find(id)?)));
+        return found.ok_or_else(|| restores.not_found(id));
+    }
+    if let Some(unfinished) = restores.latest().filter(|last| last.is_unfinished()) {
+        return Ok((restores, unfinished));
+    }
+    let latest = records.filter_map(|record| Some((record, record.latest()?)));
+    match latest.max_by_key(|(_, last)| last.stage_began_at) {
+        Some(latest) => Ok(latest),
+        None => bail!(RestoreNotFound, "{} was never restored.", event.cluster),
+    }
+}
+
 fn continue_unless_locked<'a>(same: &'a Restore, record: &Record, now: Timestamp) -> Decision<'a> {
     if record.is_locked(now) {
         Decision::Answer(same)
     } else {
-        Decision::Continue
+        Decision::Continue(same)
     }
 }
 
@@ -111,17 +132,23 @@ pub fn carry_out(planned: &Restore, restores: &Record, now: Timestamp) -> Result
             planned.command(Action::Status)
         );
     }
-    if now.duration_since(planned.started_at()) > PLAN_EXPIRES_AFTER {
+    if planned.stage == Stage::Replaced {
+        return Err(plan_outdated(
+            planned,
+            "was replaced by another one before it was ready",
+        ));
+    }
+    if now.duration_since(planned.started_at) > PLAN_EXPIRES_AFTER {
         return Err(plan_outdated(planned, "is more than a day old"));
     }
-    if restores.latest().map(Restore::started_at) > Some(planned.started_at()) {
+    if restores.latest().map(|latest| latest.started_at) > Some(planned.started_at) {
         return Err(plan_outdated(planned, "was made before another restore"));
     }
     Ok(Restore {
-        stages: vec![(Stage::Reading, now)],
-        warnings: Vec::new(),
-        is_delay_announced: false,
-        ..planned.clone()
+        id: planned.id.clone(),
+        backup: planned.backup.clone(),
+        copies: planned.copies.clone(),
+        ..Restore::new(planned.event.clone(), now)
     })
 }
 

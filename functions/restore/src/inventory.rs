@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::masters::{self, Master, MasterGroup, MasterState};
+use etcd_backup_aws::masters::{self, Master, MasterGroup};
 use etcd_backup_aws::{Aws, ec2};
-use etcd_backup_core::cluster::{
-    Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeState, clusters,
-};
+use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, Volume, VolumeState, clusters};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, InstanceId, SnapshotId, VolumeId};
+use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
 use etcd_backup_core::restore_record::Restore;
 
 /// A cluster's resources.
@@ -22,7 +20,7 @@ pub struct Inventory {
     pub masters: BTreeMap<InstanceId, Master>,
     /// The autoscaling groups of its masters.
     pub groups: Vec<MasterGroup>,
-    /// The snapshots from which the restore creates volumes.
+    /// The snapshots from which the restore has yet to create volumes. EC2 may not show a new one at once.
     pub snapshots: Vec<Snapshot>,
 }
 
@@ -30,11 +28,10 @@ impl Inventory {
     /// Reads what a restore depends on.
     pub async fn read(aws: &Aws, restore: &Restore) -> Result<Self, AwsError> {
         let cluster = &restore.event.cluster;
-        let snapshots = restore.members.values();
-        let snapshots: Vec<SnapshotId> = snapshots
-            .filter(|member| member.new.is_none())
-            .filter_map(|member| member.snapshot.clone())
-            .collect();
+        let uncreated = restore
+            .planned_volumes()
+            .filter(|(_, new)| new.id.is_none());
+        let snapshots = Vec::from_iter(uncreated.filter_map(|(_, new)| new.snapshot.clone()));
         let (volumes, masters, groups, snapshots) = tokio::try_join!(
             ec2::cluster_volumes(aws, cluster),
             masters::masters(aws, cluster),
@@ -73,16 +70,10 @@ impl Inventory {
         (!found.is_empty()).then_some(found)
     }
 
-    /// The state of a snapshot. EC2 may not show a new one at once.
-    pub fn snapshot_state(&self, id: &SnapshotId) -> SnapshotState {
-        let found = self.snapshots.iter().find(|snapshot| snapshot.id == *id);
-        found.map_or(SnapshotState::Pending, |snapshot| snapshot.state)
-    }
-
     /// The attachment of a volume to a master that isn't being terminated.
     pub fn attachment_to_master<'a>(&self, volume: &'a Volume) -> Option<&'a Attachment> {
         let attachment = volume.attachment.as_ref()?;
         let master = self.masters.get(&attachment.instance)?;
-        (master.state == MasterState::Present).then_some(attachment)
+        (!master.is_terminating).then_some(attachment)
     }
 }

@@ -1,14 +1,13 @@
 //! Plans a restore: which members get a new volume, and where.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use etcd_backup_aws::backups::Listing;
-use etcd_backup_core::backup::Facts;
 use etcd_backup_core::bail;
-use etcd_backup_core::cluster::{Cluster, Volume, VolumeKind, VolumeState};
+use etcd_backup_core::cluster::{Cluster, Encryption, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::error::Error;
-use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MAIN, MemberKey, SnapshotId};
-use etcd_backup_core::restore_record::{Creation, Encryption, Replacement, Restore};
+use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
+use etcd_backup_core::restore_record::{NewVolume, Replacement, Restore};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::tags::{Membership, Tags, is_findable};
 use etcd_backup_core::text::list;
@@ -18,14 +17,12 @@ use jiff::Timestamp;
 use uuid::Uuid;
 
 use crate::inventory::Inventory;
-use crate::{tags, zones};
+use crate::{copy, tags, zones};
 
 /// The size of a volume if nothing shows what is usual.
 const SIZE_GIB: i32 = 20;
 /// The rate in MiB/s at which EC2 loads a new volume from its snapshot. This is the highest rate that EC2 offers.
 const INITIALIZATION_RATE: i32 = 300;
-const COPY_WARNING: &str = "The volumes are copied as they are. A member whose copy is older than the others may never serve. \
-                            Afterwards, every node must be replaced, because it ignores changes.";
 
 /// What a plan depends on, except the restore itself.
 pub struct Planner<'a> {
@@ -39,22 +36,17 @@ pub struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Plans a restore whose backup is chosen. `copies` has the members' snapshots if the volumes are copied.
+    /// Plans a restore whose backup is chosen.
     ///
     /// # Errors
     ///
     /// If the members or their zones are unknown, or if there are too few copies.
-    pub fn plan(
-        &self,
-        restore: &mut Restore,
-        copies: &BTreeMap<MemberKey, SnapshotId>,
-        now: Timestamp,
-    ) -> Result<(), Error> {
+    pub fn plan(&self, restore: &mut Restore, now: Timestamp) -> Result<(), Error> {
         let members = self.members(restore)?;
-        let event = &restore.event;
-        if event.copy {
-            restore.warnings.extend(check_copies(&members, copies)?);
+        if restore.event.copy {
+            copy::check(restore, &members)?;
         }
+        let event = &restore.event;
         let old_zones = self.etcd.volumes.keys().chain(&members).filter_map(|key| {
             let zone = self.old_volumes(key).first()?.zone.clone();
             Some((key.member.clone(), zone))
@@ -70,29 +62,21 @@ impl Planner<'_> {
                 list(without_master)
             ));
         }
-        restore.members.clear();
         for key in &members {
             let old = self.old_volumes(key);
             let zone = zones.get(&key.member).or(old.first().map(|old| &old.zone));
-            let gets_volume = has_master(&key) && (!event.copy || copies.contains_key(key));
+            let gets_volume = has_master(&key) && (!event.copy || restore.copies.contains_key(key));
             let replacement = Replacement {
                 zone: zone.cloned().unwrap_or_default(),
                 old: old.iter().map(|old| old.id.clone()).collect(),
-                new: None,
-                snapshot: copies.get(key).cloned(),
-                creation: gets_volume.then(|| self.creation(&event.cluster, key, &with_master)),
+                new: gets_volume.then(|| self.new_volume(restore, key, &with_master)),
             };
             restore.members.insert(key.clone(), replacement);
         }
         restore.encryption = self.encryption(restore);
-        let revision = self.facts(restore).map_or(0, |facts| facts.revision);
+        let revision = restore.facts.as_ref().map_or(0, |facts| facts.revision);
         restore.revision = now.as_microsecond().unsigned_abs().max(revision + 1);
         Ok(())
-    }
-
-    /// What is in the chosen backup.
-    fn facts(&self, restore: &Restore) -> Option<&Facts> {
-        self.listing.backups.facts(&restore.backup.as_ref()?.backup)
     }
 
     /// The members that need new volumes: all of `main`, and those of other etcd clusters that begin anew.
@@ -101,7 +85,7 @@ impl Planner<'_> {
         let in_tags = self.etcd.members.get(&MAIN.into()).into_iter().flatten();
         let taken_over = self.replaced.iter().flat_map(|other| other.members.keys());
         let mut members: BTreeSet<MemberKey> = in_tags.chain(taken_over).cloned().collect();
-        if let Some(facts) = self.facts(restore).filter(|_| members.is_empty()) {
+        if let Some(facts) = restore.facts.as_ref().filter(|_| members.is_empty()) {
             members.extend(facts.members.iter().map(|name| MemberKey::new(MAIN, name)));
         }
         if members.is_empty() {
@@ -161,7 +145,7 @@ impl Planner<'_> {
         let folder = folders.find(|folder| folder.etcd_cluster == key.etcd_cluster);
         let is_replacement = is_newer_than(folder.and_then(|folder| folder.created))
             || snapshots.any(|old| self.inventory.volume(&old.volume_id).is_none());
-        let backup_at = restore.backup.as_ref().map(|chosen| chosen.backup.at);
+        let backup_at = restore.backup.as_ref().map(|backup| backup.at);
         is_replacement && !volume.is_from_snapshot && is_newer_than(backup_at)
     }
 
@@ -176,14 +160,14 @@ impl Planner<'_> {
         let member = self.replaced.and_then(|other| other.members.get(key));
         let handled = member
             .into_iter()
-            .flat_map(|member| member.old.iter().chain(&member.new))
+            .flat_map(|member| member.old.iter().chain(member.new_id()))
             .filter_map(|id| self.inventory.volume(id));
         let old = handled.chain(current);
         old.unique_by(|volume| &volume.id).collect()
     }
 
     /// A member's new volume is like the old one. If that is lost, its snapshot shows its size and its tags.
-    fn creation(&self, cluster: &ClusterName, key: &MemberKey, all: &[&MemberKey]) -> Creation {
+    fn new_volume(&self, restore: &Restore, key: &MemberKey, all: &[&MemberKey]) -> NewVolume {
         let mut tags = Tags::new();
         let mut kind = VolumeKind {
             volume_type: "gp3".to_owned(),
@@ -200,9 +184,11 @@ impl Planner<'_> {
         }
         let is_peer = |other: &&&MemberKey| other.etcd_cluster == key.etcd_cluster;
         let peers = all.iter().filter(is_peer).map(|key| &key.member).join(",");
-        Creation {
+        NewVolume {
+            snapshot: restore.copies.get(key).cloned(),
+            id: None,
             kind,
-            tags: tags::complete(tags, cluster, key, &peers, self.settings),
+            tags: tags::complete(tags, &restore.event.cluster, key, &peers, self.settings),
             initialization_rate: Some(INITIALIZATION_RATE),
             client_token: Uuid::new_v4(),
             created_at: None,
@@ -214,37 +200,15 @@ impl Planner<'_> {
         let members = restore.members.keys().chain(self.etcd.volumes.keys());
         let members = members.sorted_by_key(|key| !key.is_main());
         let volumes = members.clone().flat_map(|key| self.old_volumes(key));
-        let chosen = restore.backup.as_ref()?.backup.id.as_str();
+        let chosen = restore.backup.as_ref()?.id.as_str();
         let all = self.listing.snapshots.iter();
         let snapshots = members
             .filter_map(|key| self.etcd.snapshots.get(key))
             .flatten()
             .copied()
             .chain(all.filter(|snapshot| snapshot.id.as_str() == chosen));
-        let (_, key) = volumes
-            .map(|volume| (volume.encrypted, &volume.kms_key_id))
-            .chain(snapshots.map(|snapshot| (snapshot.encrypted, &snapshot.kms_key_id)))
-            .find(|(is_encrypted, _)| *is_encrypted)?;
-        let kms_key_arn = key.clone();
-        Some(Encryption { kms_key_arn })
+        let of_volumes = volumes.map(|volume| &volume.encryption);
+        let mut all = of_volumes.chain(snapshots.map(|snapshot| &snapshot.encryption));
+        all.find_map(Clone::clone)
     }
-}
-
-/// Checks that most members of `main` have a snapshot to copy. Returns warnings.
-fn check_copies(
-    members: &BTreeSet<MemberKey>,
-    copies: &BTreeMap<MemberKey, SnapshotId>,
-) -> Result<Vec<String>, Error> {
-    let (with, without): (Vec<_>, Vec<_>) =
-        members.iter().partition(|key| copies.contains_key(key));
-    let of_main = |keys: &[&MemberKey]| keys.iter().filter(|key| key.is_main()).count();
-    let missing = format!("There is no snapshot of {}", list(&without));
-    if of_main(&with) <= of_main(&without) {
-        bail!(NoBackup, "{missing}, so etcd can't start from copies.");
-    }
-    let mut warnings = vec![COPY_WARNING.to_owned()];
-    if !without.is_empty() {
-        warnings.push(format!("{missing}, so etcd starts without them."));
-    }
-    Ok(warnings)
 }

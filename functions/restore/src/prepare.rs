@@ -1,16 +1,14 @@
 //! The stage `reading`: chooses and reads a backup, plans the restore, and checks that it is possible.
 
-use std::collections::BTreeMap;
-
 use etcd_backup_aws::backups::Listing;
 use etcd_backup_aws::{kms, masters, s3};
-use etcd_backup_core::backup::Backup;
 use etcd_backup_core::bail;
+use etcd_backup_core::cluster::Encryption;
 use etcd_backup_core::error::{Error, ErrorKind};
-use etcd_backup_core::ids::{MemberKey, SnapshotId};
+use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::restore_event::{Action, Event};
-use etcd_backup_core::restore_record::{ChosenBackup, Encryption, Purpose, Record, Restore, Stage};
-use etcd_backup_core::state_store::SPEC;
+use etcd_backup_core::restore_record::{Purpose, Restore, Stage};
+use etcd_backup_core::state_store::{Risk, SPEC};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -18,44 +16,40 @@ use crate::decide::plan_outdated;
 use crate::inventory::Inventory;
 use crate::plan::Planner;
 use crate::run::Runner;
-use crate::{choose, refuse};
+use crate::{choose, copy, refuse};
 
 impl Runner<'_> {
-    /// Returns the restore with its plan, in its next stage. While EC2 is writing the backup, the restore stays as it is.
+    /// Adds the backup and the plan to a restore, and begins its next stage.
     ///
-    /// If the restore has a backup already, this carries out a plan. `restores` is the cluster's record of restores.
+    /// The restore stays as it is after an error, and while EC2 is writing the backup. If it has a backup already, this
+    /// carries out a plan.
     pub async fn prepare(
         self,
-        mut restore: Restore,
-        restores: &Record,
+        unplanned: &mut Restore,
+        inventory: &Inventory,
         purpose: Purpose,
-    ) -> Result<Restore, Error> {
-        let mut listing = self.listing(&restore.event.cluster).await?;
+    ) -> Result<(), Error> {
+        let (mut restore, event) = (unplanned.clone(), event_to_choose_by(unplanned, purpose));
+        let restores = self.record(&event.cluster, Purpose::Restores).await?;
+        let mut listing = self.listing(&restores).await?;
         // New masters can't boot without the state store, so it costs no time to wait for it.
         if let Some(error) = listing.failure.take_if(|error| error.is_transient) {
             return Err(error.into());
         }
-        listing.backups.accepted = restores.restored_clusters();
-        let inventory = Inventory::read(self.aws, &restore).await?;
 
-        let event = event_to_choose_by(&restore, purpose);
-        let named = match choose::named(self.aws, &event, &mut listing, restores).await {
-            Err(error) if error.kind == ErrorKind::InvalidEvent && restore.backup.is_some() => {
-                return Err(plan_outdated(
-                    &restore,
-                    "has a backup that no longer exists",
-                ));
-            }
-            named => named?,
-        };
-        let mut copies = BTreeMap::new();
+        let named = match choose::named(self.aws, &event, &mut listing, &restores).await {
+            Err(error) if error.kind == ErrorKind::InvalidEvent && restore.backup.is_some() => Err(
+                plan_outdated(&restore, "has a backup that no longer exists"),
+            ),
+            named => named,
+        }?;
         if event.copy {
-            copies = choose_copies(&mut restore, &listing, restores)?;
+            copy::choose(&mut restore, &listing.snapshots, &restores)?;
         } else {
-            let chosen = choose::backup(&event, &named, &mut listing, &mut restore.warnings).await;
-            match chosen.map_err(|error| offer_new_backup(error, &event, &inventory))? {
-                Some(chosen) => restore.backup = Some(chosen),
-                None => return Ok(restore),
+            let chosen = choose::backup(&event, &named, &mut listing, &mut restore).await;
+            chosen.map_err(|error| offer_new_backup(error, &event, inventory))?;
+            if restore.facts.is_none() {
+                return Ok(());
             }
             restore.etcd_version = self.etcd_version(&mut listing).await?;
         }
@@ -64,18 +58,18 @@ impl Runner<'_> {
         }
 
         let planner = Planner {
-            inventory: &inventory,
+            inventory,
             listing: &listing,
             settings: self.settings,
             etcd: inventory.etcd(&event.cluster, &listing.snapshots),
             replaced: restores.incomplete(),
         };
-        planner.plan(&mut restore, &copies, Timestamp::now())?;
+        planner.plan(&mut restore, Timestamp::now())?;
         if let Some(key) = &event.kms_key_id {
             let kms_key_arn = Some(kms::key_arn(self.aws, key).await?);
             restore.encryption = Some(Encryption { kms_key_arn });
         }
-        self.check_masters(&restore, &inventory).await?;
+        self.check_masters(&restore, inventory).await?;
         let warnings = self.check_state_store(&listing).await?;
         restore.warnings.extend(warnings);
         let stage = match purpose {
@@ -83,24 +77,24 @@ impl Runner<'_> {
             Purpose::Plan | Purpose::Check => Stage::Planned,
         };
         restore.begin(stage, Timestamp::now());
-        Ok(restore)
+        *unplanned = restore;
+        Ok(())
     }
 
     /// The version of etcd that masters start now. The chosen backup may be from before an upgrade.
     async fn etcd_version(self, listing: &mut Listing<'_>) -> Result<String, Error> {
-        let main = listing.folders.iter().find(|folder| folder.is_main());
-        if let Some(main) = main.filter(|main| main.files.contains(SPEC)) {
-            match s3::etcd_version(self.aws, &format!("{}/{SPEC}", main.url)).await {
+        if let Some(main) = listing
+            .main_folder()
+            .filter(|main| main.files.contains(SPEC))
+        {
+            match s3::etcd_version(self.aws, main, SPEC).await {
                 Ok(Some(version)) => return Ok(version),
                 Err(error) if error.is_transient => return Err(error.into()),
                 _ => {}
             }
         }
-        for backup in listing.backups.filter(|backup| !backup.is_pending).all {
-            if !listing.backups.known.contains_key(&backup.id) {
-                listing.read(&backup).await?;
-            }
-            let facts = listing.backups.facts(&backup);
+        for backup in listing.backups.all.clone() {
+            let facts = listing.facts(&backup).await?;
             if let Some(version) = facts.and_then(|facts| facts.etcd_version.clone()) {
                 return Ok(version);
             }
@@ -147,7 +141,7 @@ impl Runner<'_> {
         for folder in &listing.folders {
             for problem in folder.problems(Timestamp::now()) {
                 let message = format!("{} {}", problem.message, problem.next_step);
-                if problem.prevents_restore {
+                if problem.risk == Risk::AnyTime {
                     bail!(StateStoreUnsafe, "{message}");
                 }
                 warnings.push(message);
@@ -179,58 +173,30 @@ fn event_to_choose_by(restore: &Restore, purpose: Purpose) -> Event {
         Purpose::Plan | Purpose::Check => restore.event.as_plan(),
     };
     if let Some(planned) = &restore.backup {
-        (event.backup, event.at) = (Some(planned.backup.id.clone()), None);
+        (event.backup, event.at) = (Some(planned.id.clone()), None);
     }
     event
 }
 
-/// Returns the snapshot to copy for each member. The newest one of `main` becomes the backup of the restore.
-fn choose_copies(
-    restore: &mut Restore,
-    listing: &Listing,
-    restores: &Record,
-) -> Result<BTreeMap<MemberKey, SnapshotId>, Error> {
-    let planned = restore.members.iter();
-    let planned = planned.filter_map(|(key, member)| Some((key.clone(), member.snapshot.clone()?)));
-    let copies = match restore.backup {
-        Some(_) => planned.collect(),
-        None => choose::copies(&restore.event, &listing.snapshots, restores),
-    };
-    let mut of_main = Vec::new();
-    for (key, id) in &copies {
-        let found = listing.snapshots.iter().find(|other| other.id == *id);
-        let gone = || plan_outdated(restore, "has a snapshot that no longer exists");
-        let backup = Backup::of_snapshot(found.ok_or_else(gone)?);
-        of_main.extend(key.is_main().then_some(backup));
-    }
-    let newest = of_main.into_iter().max_by_key(|backup| backup.at);
-    restore.backup = newest.map(|backup| ChosenBackup {
-        backup,
-        contents: None,
-        kubernetes_id: None,
-    });
-    Ok(copies)
-}
-
 /// If there is no backup but the volumes still exist, says how to take one.
-fn offer_new_backup(mut error: Error, event: &Event, inventory: &Inventory) -> Error {
+fn offer_new_backup(error: Error, event: &Event, inventory: &Inventory) -> Error {
     let volumes = inventory.etcd(&event.cluster, &[]).volumes;
     let has_volumes = volumes.keys().any(MemberKey::is_main);
     if error.kind == ErrorKind::NoBackup && has_volumes && event.wants_newest() {
-        error.message += "\nThe etcd volumes still exist. To take a backup of them:\n";
-        error.message += &Event::new(Action::Backup, &event.cluster).command();
+        let backup = Action::Backup.command(&event.cluster);
+        return error.with_advice(&format!(
+            "The etcd volumes still exist. To take a backup of them:\n{backup}"
+        ));
     }
     error
 }
 
 /// A daily check also reads the backups of the other members, because these may show problems of the running etcd.
 async fn read_newest_of_each_source(listing: &mut Listing<'_>) {
-    let completed = listing.backups.filter(|backup| !backup.is_pending);
-    let newest = completed.all.iter().unique_by(|backup| &backup.source);
-    for backup in newest.collect_vec() {
-        if !completed.known.contains_key(&backup.id)
-            && let Err(error) = listing.read(backup).await
-        {
+    let all = listing.backups.all.clone();
+    let completed = all.iter().filter(|backup| !backup.is_pending);
+    for backup in completed.unique_by(|backup| &backup.source) {
+        if let Err(error) = listing.facts(backup).await {
             tracing::warn!("{error}");
         }
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_aws::masters::MasterState;
 use etcd_backup_core::bail;
 use etcd_backup_core::cluster::{Volume, VolumeState, has_etcd_tag};
 use etcd_backup_core::corrections::{keep_volume, remove_from_cluster, wrong_tags};
@@ -86,7 +85,7 @@ fn duplicate(
         }
     };
     let member = restore.members.get(&membership.key);
-    let kept = member.and_then(|member| member.new.as_ref().or(member.old.first()));
+    let kept = member.and_then(|member| member.new_id().or(member.old.first()));
     let beside = kept.map_or_else(String::new, |kept| format!(" beside {kept}"));
     let mut command = remove_from_cluster(region, volume, settings);
     if let Some(attachment) = inventory.attachment_to_master(volume) {
@@ -150,7 +149,7 @@ fn obstacles(inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<Str
             .groups
             .iter()
             .any(|group| group.instances.contains(id));
-        if master.state == MasterState::Present && master.runs_etcd && !has_group {
+        if !master.is_terminating && master.runs_etcd && !has_group {
             obstacles.push(format!(
                 "The master {id} isn't in an autoscaling group, so nothing would replace it. Create the instance group with \
                  kops, or terminate the master yourself if the cluster doesn't need it:\n\

@@ -20,16 +20,14 @@ const CHECKED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// Handles an invocation by the schedule.
 pub async fn continue_all(runner: Runner<'_>) -> Result<Value, Error> {
     let now = Timestamp::now();
-    let table = dynamodb::read_table(runner.aws, runner.table).await?;
-    let mut records = table.records;
+    let mut records = dynamodb::read_table(runner.aws, runner.table)
+        .await?
+        .records;
     if let Err(error) = add_due_checks(runner, &mut records, now).await {
         tracing::warn!("{error}. Restores go on, but no check begins.");
     }
     records.retain(|record| {
-        let latest = record.latest();
-        let goes_on =
-            latest.is_some_and(|latest| latest.is_unfinished() && latest.problem.is_none());
-        goes_on && !record.is_locked(now)
+        record.latest().is_some_and(Restore::is_running) && !record.is_locked(now)
     });
     let is_check = |record: &Record| record.purpose == Purpose::Check;
     let (checks, restores): (Vec<_>, Vec<_>) = records.into_iter().partition(is_check);
@@ -74,7 +72,7 @@ async fn add_due_checks(
         let due_at = created.fold(due_at, Timestamp::max);
         let is = |record: &Record, purpose| record.cluster == cluster && record.purpose == purpose;
         let latest = |purpose| records.iter().find(|record| is(record, purpose))?.latest();
-        let is_current = |check: &Restore| check.is_unfinished() || check.started_at() >= due_at;
+        let is_current = |check: &Restore| check.is_unfinished() || check.started_at >= due_at;
         if latest(Purpose::Check).is_some_and(is_current)
             || latest(Purpose::Restores).is_some_and(Restore::is_unfinished)
         {

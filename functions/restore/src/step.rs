@@ -5,11 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::masters::MasterState;
 use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState};
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{EtcdClusterName, InstanceId, MemberKey, VolumeId};
-use etcd_backup_core::restore_record::{Replacement, Restore, Stage};
+use etcd_backup_core::restore_record::{NewVolume, Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::tags::NAME;
 use etcd_backup_core::text::list;
@@ -29,6 +28,8 @@ const TERMINATED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 /// A step of a restore. Every step can be repeated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
+    /// Choose and read a backup, and plan the restore.
+    Prepare,
     /// Write snapshots with the new data of these members.
     Write(BTreeSet<MemberKey>),
     /// Create the volumes of these members.
@@ -57,7 +58,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// The stage that the step belongs to. `None` if the stage doesn't change.
+    /// The stage that the step belongs to. `None` for the current one.
     pub fn stage(&self) -> Option<Stage> {
         match self {
             Self::Write(_) | Self::Create(_) => Some(Stage::CreatingVolumes),
@@ -67,8 +68,7 @@ impl Step {
             | Self::Terminate(_)
             | Self::Snapshot(_) => Some(Stage::ReplacingMasters),
             Self::Tag(_) | Self::RemoveName(_) => Some(Stage::StartingEtcd),
-            Self::Finish(_) => Some(Stage::Done),
-            Self::ReportFailed(_) | Self::Wait(_) => None,
+            Self::Prepare | Self::ReportFailed(_) | Self::Wait(_) | Self::Finish(_) => None,
         }
     }
 }
@@ -84,6 +84,9 @@ pub fn next(
     settings: &Settings,
     now: Timestamp,
 ) -> Result<Step, Error> {
+    if restore.stage == Stage::Reading {
+        return Ok(Step::Prepare);
+    }
     check_duplicates(restore, inventory, settings)?;
     let step = create_volumes(restore, inventory, now)
         .or_else(|| replace_masters(restore, inventory, now))
@@ -93,26 +96,21 @@ pub fn next(
 
 /// The next step until all new volumes exist. These steps change nothing that the cluster uses.
 fn create_volumes(restore: &Restore, inventory: &Inventory, now: Timestamp) -> Option<Step> {
-    let is_uncreated = |member: &Replacement| member.new.is_none() && member.creation.is_some();
-    let is_unwritten = |member: &Replacement| is_uncreated(member) && member.snapshot.is_none();
-    if let Some(unwritten) = members_where(restore, is_unwritten) {
+    if let Some(unwritten) = members_where(restore, |new| new.snapshot.is_none()) {
         return Some(Step::Write(unwritten));
     }
-    if let Some(failed) = members_where(restore, |member| has_failed(member, inventory, now)) {
+    if let Some(failed) = members_where(restore, |new| has_failed(new, inventory, now)) {
         return Some(Step::ReportFailed(failed));
     }
-    if let Some(uncreated) = members_where(restore, is_uncreated) {
-        let completed = uncreated
-            .iter()
-            .flat_map(|key| &restore.members[key].snapshot)
-            .filter(|id| inventory.snapshot_state(id) == SnapshotState::Completed)
-            .count();
-        if completed == uncreated.len() {
+    if let Some(uncreated) = members_where(restore, |new| new.id.is_none()) {
+        let snapshots = inventory.snapshots.iter();
+        let completed = snapshots.filter(|found| found.state == SnapshotState::Completed);
+        let (completed, all) = (completed.count(), uncreated.len());
+        if completed >= all {
             return Some(Step::Create(uncreated));
         }
         return Some(Step::Wait(format!(
-            "EC2 has completed {completed} of {} new snapshots. This usually takes a few minutes",
-            uncreated.len()
+            "EC2 has completed {completed} of {all} new snapshots. This usually takes a few minutes"
         )));
     }
     let all = restore.new_volumes().count();
@@ -139,13 +137,13 @@ fn replace_masters(restore: &Restore, inventory: &Inventory, now: Timestamp) -> 
     old_masters.extend(restore.old_volumes().filter_map(holder));
     old_masters.retain(|master| inventory.masters.contains_key(master));
     let mut running = old_masters.clone();
-    running.retain(|master| inventory.masters[master].state == MasterState::Present);
+    running.retain(|master| !inventory.masters[master].is_terminating);
     if !running.is_empty() {
         return Some(Step::Terminate(running));
     }
     if !old_masters.is_empty() {
         let mut text = format!("EC2 is terminating the old masters {}", list(&old_masters));
-        if restore.stage_lasts(now) >= TERMINATED_WITHIN {
+        if now >= restore.stage_began_at + TERMINATED_WITHIN {
             text += &format!(
                 ". This takes unusually long. To speed it up:\naws ec2 terminate-instances --region {} --force --instance-ids {}",
                 inventory.region,
@@ -172,7 +170,7 @@ fn start_etcd(restore: &Restore, inventory: &Inventory, now: Timestamp) -> Step 
     let mut unattached = BTreeSet::new();
     let mut counts: BTreeMap<&EtcdClusterName, (usize, usize)> = BTreeMap::new();
     for (key, member) in &restore.members {
-        if let Some(volume) = member.new.as_ref().and_then(|id| inventory.volume(id)) {
+        if let Some(volume) = member.new_id().and_then(|id| inventory.volume(id)) {
             let (attached, all) = counts.entry(&key.etcd_cluster).or_default();
             *all += 1;
             if inventory.attachment_to_master(volume).is_some() {
@@ -183,7 +181,7 @@ fn start_etcd(restore: &Restore, inventory: &Inventory, now: Timestamp) -> Step 
         }
     }
     let has_quorum = counts.values().all(|(attached, all)| attached * 2 > *all);
-    if unattached.is_empty() || has_quorum && restore.stage_lasts(now) >= WAIT_FOR_LAST {
+    if unattached.is_empty() || has_quorum && now >= restore.stage_began_at + WAIT_FOR_LAST {
         return Step::Finish(unattached);
     }
     let count = |(name, (attached, all))| format!("{attached} of {all} volumes of {name}");
@@ -203,28 +201,25 @@ fn is_usable(volume: &Volume) -> bool {
     volume.state == VolumeState::Usable
 }
 
-/// The members that meet a condition. `None` if there are none.
+/// The members whose new volumes meet a condition. `None` if there are none.
 fn members_where(
     restore: &Restore,
-    condition: impl Fn(&Replacement) -> bool,
+    condition: impl Fn(&NewVolume) -> bool,
 ) -> Option<BTreeSet<MemberKey>> {
-    let mut keys: BTreeSet<MemberKey> = restore.members.keys().cloned().collect();
-    keys.retain(|key| condition(&restore.members[key]));
+    let found = restore.planned_volumes().filter(|(_, new)| condition(new));
+    let keys: BTreeSet<MemberKey> = found.map(|(key, _)| key.clone()).collect();
     (!keys.is_empty()).then_some(keys)
 }
 
-/// Whether the new snapshot or the new volume of a member has failed or no longer exists.
-fn has_failed(member: &Replacement, inventory: &Inventory, now: Timestamp) -> bool {
-    let Some(id) = &member.new else {
-        let snapshot = member.snapshot.as_ref();
-        return snapshot.is_some_and(|id| inventory.snapshot_state(id) == SnapshotState::Error);
+/// Whether a new volume or its snapshot has failed, or the volume no longer exists.
+fn has_failed(new: &NewVolume, inventory: &Inventory, now: Timestamp) -> bool {
+    let Some(id) = &new.id else {
+        let mut snapshots = inventory.snapshots.iter();
+        let own = snapshots.find(|snapshot| Some(&snapshot.id) == new.snapshot.as_ref());
+        return own.is_some_and(|snapshot| snapshot.state == SnapshotState::Error);
     };
     match inventory.volumes.iter().find(|volume| volume.id == *id) {
         Some(volume) => matches!(volume.state, VolumeState::Error | VolumeState::Deleted),
-        None => {
-            let creation = member.creation.as_ref();
-            let created_at = creation.and_then(|creation| creation.created_at);
-            created_at.is_none_or(|created_at| now.duration_since(created_at) > SHOWN_AFTER)
-        }
+        None => new.created_at < Some(now - SHOWN_AFTER),
     }
 }

@@ -1,11 +1,11 @@
 //! Tests the order of the steps with a simulated restore. Time passes only in [`Step::Wait`].
 
-use etcd_backup_aws::masters::{Master, MasterState};
+use etcd_backup_aws::masters::Master;
 use etcd_backup_core::cluster::{
     Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
 use etcd_backup_core::ids::{MemberKey, VolumeId};
-use etcd_backup_core::restore_record::{Creation, Replacement};
+use etcd_backup_core::restore_record::{NewVolume, Record, Replacement, Restore};
 use etcd_backup_core::tags::Tags;
 use jiff::ToSpan;
 use uuid::Uuid;
@@ -42,8 +42,7 @@ fn volume(id: &str) -> Volume {
         is_from_snapshot: false,
         zone: String::new(),
         kind: VolumeKind::default(),
-        encrypted: false,
-        kms_key_id: None,
+        encryption: None,
         attachment: None,
         tags: Tags::new(),
     }
@@ -67,9 +66,9 @@ impl Restoring {
             let replacement = Replacement {
                 zone: format!("zone-{member}"),
                 old: vec![id.as_str().into()],
-                new: None,
-                snapshot: None,
-                creation: Some(Creation {
+                new: Some(NewVolume {
+                    snapshot: None,
+                    id: None,
                     kind: VolumeKind::default(),
                     tags: tags(member),
                     initialization_rate: None,
@@ -106,6 +105,7 @@ impl Restoring {
 
     fn next(&self) -> String {
         match self.step() {
+            Ok(Step::Prepare) => "prepare".to_owned(),
             Ok(Step::Write(members)) => format!("write {}", join(members)),
             Ok(Step::Create(members)) => format!("create {}", join(members)),
             Ok(Step::ReportFailed(members)) => format!("report failed {}", join(members)),
@@ -127,10 +127,15 @@ impl Restoring {
         volumes.find(|volume| volume.id == *id).unwrap()
     }
 
+    fn new_volume(&mut self, key: &MemberKey) -> &mut NewVolume {
+        let member = self.restore.members.get_mut(key);
+        member.unwrap().new.as_mut().unwrap()
+    }
+
     /// Attaches a volume to a master of its own.
     fn attach(&mut self, id: &str) {
         let master = Master {
-            state: MasterState::Present,
+            is_terminating: false,
             runs_etcd: true,
         };
         let instance = format!("i-{id}");
@@ -150,19 +155,19 @@ impl Restoring {
             self.restore.begin(stage, now);
         }
         match step {
+            Step::Prepare => self.restore.begin(Stage::CreatingVolumes, now),
             Step::Write(members) => {
                 for key in members {
                     let id = format!("snap-{}", key.member);
                     let id = id.as_str();
-                    self.restore.members.get_mut(&key).unwrap().snapshot = Some(id.into());
+                    self.new_volume(&key).snapshot = Some(id.into());
                     self.inventory.snapshots.push(Snapshot {
                         id: id.into(),
                         volume_id: "vol-ffffffff".into(),
                         state: SnapshotState::Pending,
                         started: now,
                         size_gib: 20,
-                        encrypted: false,
-                        kms_key_id: None,
+                        encryption: None,
                         tags: Tags::new().into(),
                     });
                 }
@@ -170,9 +175,8 @@ impl Restoring {
             Step::Create(members) => {
                 for key in members {
                     let id = format!("new-{}", key.member);
-                    let member = self.restore.members.get_mut(&key).unwrap();
-                    member.new = Some(id.as_str().into());
-                    member.creation.as_mut().unwrap().created_at = Some(now);
+                    let new = self.new_volume(&key);
+                    (new.id, new.created_at) = (Some(id.as_str().into()), Some(now));
                     let state = VolumeState::Creating;
                     let new = Volume {
                         state,
@@ -212,7 +216,7 @@ impl Restoring {
             Step::Terminate(masters) => {
                 for master in masters {
                     let master = self.inventory.masters.get_mut(&master).unwrap();
-                    master.state = MasterState::ShuttingDown;
+                    master.is_terminating = true;
                 }
             }
             Step::Wait(_) => self.wait(),
@@ -223,7 +227,7 @@ impl Restoring {
     /// Completes everything that is in progress. New masters attach the volumes that they find.
     fn wait(&mut self) {
         let masters = &mut self.inventory.masters;
-        masters.retain(|_, master| master.state == MasterState::Present);
+        masters.retain(|_, master| !master.is_terminating);
         for snapshot in &mut self.inventory.snapshots {
             snapshot.state = SnapshotState::Completed;
         }
@@ -252,6 +256,7 @@ fn the_steps_of_a_restore() {
         restoring.take_step();
     }
     insta::assert_snapshot!(steps.join("\n"), @"
+    prepare
     write main/a main/b main/c
     wait: EC2 has completed 0 of 3 new snapshots. This usually takes a few minutes
     create main/a main/b main/c
@@ -338,11 +343,10 @@ fn what_an_event_means() {
     let time = |at: &str| -> Timestamp { format!("2026-11-22T{at}:00Z").parse().unwrap() };
     let plain = Event::new(Action::Restore, &CLUSTER.into());
     let restore = |stages: &[(Stage, &str)]| {
-        let mut restore = Restore::new(plain.clone(), time("07:00"));
-        restore.stages = stages
-            .iter()
-            .map(|(stage, at)| (*stage, time(at)))
-            .collect();
+        let mut restore = Restore::new(plain.clone(), time(stages[0].1));
+        for (stage, at) in stages {
+            restore.begin(*stage, time(at));
+        }
         restore.id = "r-1".into();
         restore
     };
@@ -359,7 +363,7 @@ fn what_an_event_means() {
             plan.restores.push(planned);
             match decide::restore(event, &restores, &plan, time(now)) {
                 Ok(Decision::Answer(restore)) => format!("answer {}", restore.id),
-                Ok(Decision::Continue) => "continue".to_owned(),
+                Ok(Decision::Continue(_)) => "continue".to_owned(),
                 Ok(Decision::Start(restore)) if restore.id == "r-plan".into() => {
                     "carry out the plan".to_owned()
                 }

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use etcd_backup_aws::backups::Listing;
 use etcd_backup_aws::ebs;
 use etcd_backup_core::bail;
 use etcd_backup_core::error::{AwsError, Error};
@@ -38,18 +39,21 @@ impl Runner<'_> {
         // If one fails, the others needn't be written again.
         let mut result = Ok(());
         for (key, snapshot) in join_all(snapshots).await {
-            match (snapshot, restore.members.get_mut(key)) {
-                (Ok(snapshot), Some(member)) => member.snapshot = Some(snapshot),
-                (Err(error), _) => result = Err(error.into()),
-                (Ok(_), None) => {}
+            let new = restore
+                .members
+                .get_mut(key)
+                .and_then(|member| member.new.as_mut());
+            match snapshot {
+                Ok(snapshot) => new.expect("it gets a volume").snapshot = Some(snapshot),
+                Err(error) => result = Err(error.into()),
             }
         }
         result
     }
 
     async fn chosen_database(self, restore: &Restore) -> Result<Database, Error> {
-        let chosen = &restore.backup.as_ref().expect("it is planned").backup;
-        let mut listing = self.listing(&restore.event.cluster).await?;
+        let chosen = restore.backup.as_ref().expect("it is planned");
+        let mut listing = Listing::new(self.aws, self.settings, &restore.event.cluster).await?;
         if let Some(database) = listing.database(chosen).await? {
             return Ok(database);
         }
@@ -70,25 +74,20 @@ impl Runner<'_> {
     ) -> Result<SnapshotId, AwsError> {
         let cluster = &restore.event.cluster;
         // All members must have the same list.
-        let members = restore.members.iter().filter(|(other, member)| {
-            other.etcd_cluster == key.etcd_cluster && member.creation.is_some()
+        let is_peer = |(other, _): &(&MemberKey, _)| other.etcd_cluster == key.etcd_cluster;
+        let members = Vec::from_iter(restore.planned_volumes().filter(is_peer));
+        let index = members.iter().position(|(other, _)| *other == key);
+        let index = index.expect("it gets a volume");
+        let size_gib = members[index].1.kind.size_gib;
+        let nodes = members.iter().filter_map(|(key, _)| {
+            Node::new(cluster.as_str(), key.etcd_cluster.as_str(), &key.member)
         });
-        let members: Vec<&MemberKey> = members.map(|(other, _)| other).collect();
-        let index = members
-            .iter()
-            .position(|other| *other == key)
-            .expect("it gets a volume");
-        let nodes = members
-            .iter()
-            .filter_map(|key| Node::new(cluster.as_str(), key.etcd_cluster.as_str(), &key.member));
         let new = NewCluster {
             token: restore.id.to_string(),
             id: restore.revision,
             members: nodes.collect(),
             etcd_version: restore.etcd_version.clone(),
         };
-        let creation = restore.members[key].creation.as_ref();
-        let size_gib = creation.expect("it gets a volume").kind.size_gib;
         let tags = tags::of_snapshot(cluster, &restore.id);
         let encryption = restore.encryption.as_ref();
         ebs::write_snapshot(self.aws, size_gib, encryption, &tags, move |send| {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::hash::Hash;
 
-use etcd_backup_core::error::{Error, ErrorKind};
+use etcd_backup_core::bail;
+use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{BackupId, ClusterName};
 use etcd_backup_core::text::{list, short_list};
 use itertools::Itertools;
@@ -11,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
 use crate::claimed_volume::release_command;
-use crate::objects::{BYTES_MAX, LeftOut, is_webhook, json_bytes, select};
+use crate::objects::{BYTES_MAX, LeftOut, json_bytes, needs_service, select};
 use crate::stored::Object;
 use crate::{Event, Objects};
 
@@ -44,7 +45,7 @@ impl Answer {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::AnswerTooLarge`] if the names of the objects alone are too long.
+    /// `AnswerTooLarge` if the names of the objects alone are too long.
     pub(crate) fn new(event: &Event, found: &Objects) -> Result<Self, Error> {
         let (objects, left_out) = select(event, &found.values);
         // Names must not be logged.
@@ -63,25 +64,18 @@ impl Answer {
             text: String::new(),
         };
         answer.text = answer.describe(&event.kinds);
-        answer.check_size()?;
-        Ok(answer)
-    }
-
-    fn check_size(&self) -> Result<(), Error> {
-        let bytes = json_bytes(self);
-        if bytes <= BYTES_MAX {
-            return Ok(());
-        }
-        Err(Error::new(
-            ErrorKind::AnswerTooLarge,
-            format!(
+        let bytes = json_bytes(&answer);
+        if bytes > BYTES_MAX {
+            bail!(
+                AnswerTooLarge,
                 "The names of the objects alone take {} KiB, but Lambda allows only answers of {} KiB. Ask for some of them \
                  with the fields kinds or names. There are: {}",
                 bytes.div_ceil(1024),
                 BYTES_MAX / 1024,
-                count(self.left_out.iter().map(|object| &object.kind))
-            ),
-        ))
+                count(answer.left_out.iter().map(|object| &object.kind))
+            );
+        }
+        Ok(answer)
     }
 
     fn describe(&self, asked: &[String]) -> String {
@@ -161,13 +155,17 @@ impl Answer {
                 ".objects[]",
             ),
         };
-        let has_webhooks = self.objects.iter().any(|object| is_webhook(&object.kind));
         let (mut now, mut later) = (others.to_owned(), String::new());
-        if has_webhooks {
-            let webhooks = format!(r#"{others} | select(.kind | endswith("WebhookConfiguration")"#);
+        if self
+            .objects
+            .iter()
+            .any(|object| needs_service(&object.kind))
+        {
+            let webhooks =
+                format!(r#"{others} | select(.kind | test("WebhookConfiguration$|^APIService$")"#);
             now = format!("{webhooks} | not)");
             later = format!(
-                "Create the webhooks only when the services behind them run. Until then, they refuse other objects:\n\
+                "Create the webhooks and APIServices only when the services behind them run. Until then, they block other objects:\n\
                  send '{webhooks})' | {RESULTS}\n"
             );
         }
@@ -190,7 +188,7 @@ Save this answer as answer.json, run "kubectl proxy" in another terminal, and de
 send '{others}' '?dryRun=All' > review.yaml
 Create them. Objects that still exist are refused, and aren't changed:
 send '{now}' | {RESULTS}
-If objects were only overwritten, ask for just these with "names", because replaced objects lose their owners. Compare and replace:
+If objects were only overwritten, ask for just these with "names", because replaced objects lose their owners. Compare and replace (this also removes what was added since, which the comparison doesn't show):
 send '{built_in}' '?dryRun=All' PUT --fail > review.yaml; kubectl diff -f review.yaml{compare}
 send '{built_in}' '' PUT | {RESULTS}{replace}
 {later}"#

@@ -14,6 +14,7 @@ use etcd_backup_aws::Aws;
 use etcd_backup_aws::backups::Listing;
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_core::backup::{Backup, Next};
+use etcd_backup_core::bail;
 use etcd_backup_core::error::{Error, ErrorKind, other_places, read_event};
 use etcd_backup_core::ids::{BackupId, ClusterName};
 use etcd_backup_core::settings::Settings;
@@ -25,6 +26,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::answer::Answer;
 use crate::key::Key;
@@ -62,9 +64,10 @@ impl Event {
     fn read(event: &Value) -> Result<Self, Error> {
         let event: Self = read_event(event)?;
         if event.namespace.is_none() && event.kinds.is_empty() {
-            let message =
-                "namespace: expected a value. It may only be left out if the event has kinds";
-            return Err(Error::new(ErrorKind::InvalidEvent, message));
+            bail!(
+                InvalidEvent,
+                "namespace: expected a value. It may only be left out if the event has kinds"
+            );
         }
         Ok(event)
     }
@@ -114,21 +117,31 @@ struct Objects {
 /// If the event isn't valid, if no backup has the namespace, or if the answer would be too large.
 pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Answer, Error> {
     let event = Event::read(&invocation.event)?;
-    let deadline = invocation.deadline - RESERVE;
+    let time_left = invocation.deadline.duration_since(invocation.now) - RESERVE;
     let mut search = Search {
         event: &event,
-        listing: Listing::new(&aws, &settings, &event.cluster, deadline).await?,
+        listing: Listing::new(&aws, &settings, &event.cluster).await?,
         searched: BTreeMap::new(),
         kinds: BTreeSet::new(),
+        found: None,
     };
+    let searched = timeout(time_left.unsigned_abs(), search.run()).await;
     let note = search.listing.failure_note();
-    let Some(objects) = search.newest_with_objects(deadline).await? else {
-        let error = search.not_found();
-        return Err(Error::new(error.kind, error.message + &note));
+    // If the search has ended early, the objects may be older than necessary. That is better than none.
+    if let Some(objects) = &search.found {
+        let mut answer = Answer::new(&event, objects)?;
+        answer.text += &note;
+        return Ok(answer);
+    }
+    let mut error = match searched {
+        Ok(Err(error)) => error,
+        Err(_) if search.searched.is_empty() => {
+            bail!(AwsError, "There was not enough time to read a backup.")
+        }
+        _ => search.not_found(),
     };
-    let mut answer = Answer::new(&event, &objects)?;
-    answer.text += &note;
-    Ok(answer)
+    error.message += &note;
+    Err(error)
 }
 
 /// The search for the newest backup that has the namespace, and one of the names that the event asks for.
@@ -139,40 +152,39 @@ struct Search<'a> {
     searched: BTreeMap<BackupId, Timestamp>,
     /// The kinds of objects that these backups have.
     kinds: BTreeSet<String>,
+    /// The newest objects so far.
+    found: Option<Objects>,
 }
 
 impl Search<'_> {
     /// There may be hundreds of backups. So after the latest ones, this goes back in time with longer and longer steps until it
     /// finds the objects. Then it halves the time in which they were deleted.
-    async fn newest_with_objects(&mut self, deadline: Timestamp) -> Result<Option<Objects>, Error> {
+    async fn run(&mut self) -> Result<(), Error> {
         let all = self.listing.backups.all.iter().map(|backup| backup.at);
         let times = all.filter(|at| self.event.at.is_none_or(|limit| *at <= limit));
         let times = times.dedup().collect_vec();
-        let (mut left, mut found) = (0..times.len(), None);
+        let mut left = 0..times.len();
         while !left.is_empty() {
-            let next = if found.is_some() {
+            let next = if self.found.is_some() {
                 left.start.midpoint(left.end)
             } else if times[0].duration_since(times[left.start]) <= ALL_SEARCHED_WITHIN {
                 left.start
             } else {
                 (2 * left.start).min(left.end) - 1
             };
-            match self.objects_at(times[next]).await {
-                Ok(Some(objects)) => (left.end, found) = (next, Some(objects)),
-                Ok(None) => left.start = next + 1,
-                // The objects are older than necessary, but better than none.
-                Err(_) if found.is_some() => break,
-                Err(_) if Timestamp::now() >= deadline && !self.searched.is_empty() => break,
-                Err(error) => return Err(error),
+            match self.objects_at(times[next]).await? {
+                Some(objects) => (left.end, self.found) = (next, Some(objects)),
+                None => left.start = next + 1,
             }
         }
-        Ok(found)
+        Ok(())
     }
 
     /// The objects in the newest data from this time or before. `None` if they aren't there.
     async fn objects_at(&mut self, at: Timestamp) -> Result<Option<Objects>, Error> {
         loop {
-            let is_allowed = |backup: &Backup| backup.at <= at && !backup.is_pending;
+            let is_allowed =
+                |backup: &Backup, _: Option<&str>| backup.at <= at && !backup.is_pending;
             let allowed = self.listing.read_newest(is_allowed).await?;
             let Next::Take(backup, facts) = allowed.newest(Timestamp::now()) else {
                 return Ok(None);
@@ -215,10 +227,11 @@ impl Search<'_> {
             })?;
             Ok::<_, ReadError>((values, kinds))
         };
-        let values = spawn_blocking(read)
-            .await
-            .map_err(|_| unreadable("a bug"))?;
-        let (values, kinds) = values.map_err(|error| unreadable(&error.to_string()))?;
+        let (values, kinds) = match spawn_blocking(read).await {
+            Ok(Ok(read)) => read,
+            Ok(Err(error)) => bail!(NoBackup, "The backup can't be read: {error}"),
+            Err(_) => bail!(NoBackup, "The backup can't be read, because of a bug."),
+        };
         let objects = Objects {
             id: backup.id.clone(),
             at: backup.at,
@@ -265,9 +278,4 @@ impl Search<'_> {
         );
         Error::new(ErrorKind::NamespaceNotFound, message)
     }
-}
-
-fn unreadable(reason: &str) -> Error {
-    let message = format!("The backup can't be read, because of {reason}.");
-    Error::new(ErrorKind::NoBackup, message)
 }

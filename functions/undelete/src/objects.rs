@@ -11,7 +11,7 @@ use crate::stored::{Decision, Object, TOO_LARGE, decide, is_being_deleted, kind_
 
 /// Lambda refuses answers over 6 MiB.
 pub const BYTES_MAX: usize = 6 * 1024 * 1024;
-/// Lambda refuses answers over 6 MiB. The rest is for the text.
+/// The rest is for the text.
 const LISTS_BYTES_MAX: usize = BYTES_MAX - 256 * 1024;
 
 /// An object that can't or shouldn't be created again, although a user may look for it.
@@ -110,7 +110,7 @@ fn leave_out_largest(objects: &mut Vec<Object>, left_out: &mut Vec<LeftOut>) {
 /// The position of an object's kind in the order of creation.
 ///
 /// The namespace comes first, then what pods need, and what starts pods comes late. Quotas come last, because a new quota
-/// refuses pods until it is calculated. Webhooks refuse everything until the services behind them run.
+/// refuses pods until it is calculated. What needs a service does harm until that runs.
 fn order(object: &Object) -> u8 {
     match object.kind.as_str() {
         "Namespace" => 0,
@@ -118,15 +118,17 @@ fn order(object: &Object) -> u8 {
         "Pod" | "ReplicationController" | "ReplicaSet" | "Deployment" | "StatefulSet" => 3,
         "DaemonSet" | "Job" | "CronJob" => 3,
         "ResourceQuota" => 4,
-        _ if is_webhook(&object.kind) => 5,
+        _ if needs_service(&object.kind) => 5,
         _ if object.content_type == "application/json" => 3,
         _ => 2,
     }
 }
 
-/// Whether the API server asks the services behind these objects before it accepts others.
-pub fn is_webhook(kind: &str) -> bool {
-    kind.ends_with("WebhookConfiguration")
+/// Whether the API server calls a service because of such an object.
+///
+/// Without its service, a webhook refuses other objects, and an APIService keeps namespaces from being deleted.
+pub fn needs_service(kind: &str) -> bool {
+    kind.ends_with("WebhookConfiguration") || kind == "APIService"
 }
 
 /// The size of a value in the answer.

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::sync::Arc;
 
 use etcd_backup_core::backup::{Backup, Backups, Facts, Next, Source, Verdict};
 use etcd_backup_core::cluster::{Snapshot, clusters};
@@ -19,6 +20,7 @@ use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
+use crate::error::lasting_error;
 use crate::snapshot_volume::SnapshotVolume;
 use crate::{Aws, dynamodb, ec2, s3};
 
@@ -35,7 +37,6 @@ pub struct Listing<'a> {
     aws: &'a Aws,
     settings: &'a Settings,
     cluster: ClusterName,
-    deadline: Timestamp,
     /// The backups whose verdicts are from this invocation.
     read_now: Vec<BackupId>,
     /// The database of the backup that was read last.
@@ -51,7 +52,7 @@ pub struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
-    /// Lists the backups of a cluster. They can be read until `deadline`.
+    /// Lists the backups of a cluster.
     ///
     /// # Errors
     ///
@@ -60,7 +61,6 @@ impl<'a> Listing<'a> {
         aws: &'a Aws,
         settings: &'a Settings,
         cluster: &ClusterName,
-        deadline: Timestamp,
     ) -> Result<Self, Error> {
         let etcd_clusters = ETCD_CLUSTERS.map(EtcdClusterName::from).into();
         let (snapshots, folders) = tokio::join!(
@@ -85,7 +85,6 @@ impl<'a> Listing<'a> {
             aws,
             settings,
             cluster: cluster.clone(),
-            deadline,
             read_now: Vec::new(),
             last_read: None,
             backups,
@@ -101,13 +100,21 @@ impl<'a> Listing<'a> {
         self.failure.as_ref().map_or_else(String::new, note)
     }
 
+    /// The folder of `main` in the state store.
+    pub fn main_folder(&self) -> Option<&Folder> {
+        self.folders.iter().find(|folder| folder.is_main())
+    }
+
     /// Reads backups until it is clear which of the allowed ones has the newest data. Returns the allowed ones.
+    ///
+    /// `is_allowed` also gets the id of the backup's Kubernetes cluster, if it is known.
     pub async fn read_newest(
         &mut self,
-        is_allowed: impl Fn(&Backup) -> bool,
+        is_allowed: impl Fn(&Backup, Option<&str>) -> bool,
     ) -> Result<Backups, AwsError> {
         loop {
-            let allowed = self.backups.filter(&is_allowed);
+            let all = &self.backups;
+            let allowed = all.filter(|backup| is_allowed(backup, all.kubernetes_id(backup)));
             match allowed.newest(Timestamp::now()) {
                 Next::Read(backup) => self.read(backup).await?,
                 // What makes another backup unreadable may have happened since this one was read.
@@ -129,15 +136,23 @@ impl<'a> Listing<'a> {
         Ok(self.last_read.take().map(|(_, database)| database))
     }
 
+    /// What is in a backup, if it is good. Only reads it if nobody has read it yet.
+    pub async fn facts(&mut self, backup: &Backup) -> Result<Option<&Facts>, AwsError> {
+        if !backup.is_pending && !self.backups.known.contains_key(&backup.id) {
+            self.read(backup).await?;
+        }
+        Ok(self.backups.facts(backup))
+    }
+
     /// Reads a backup, and remembers the verdict.
     ///
     /// # Errors
     ///
-    /// After a temporary failure, such as throttling, and after the deadline. A missing permission is a verdict.
-    pub async fn read(&mut self, backup: &Backup) -> Result<(), AwsError> {
+    /// After a temporary failure, such as throttling. A missing permission is a verdict.
+    async fn read(&mut self, backup: &Backup) -> Result<(), AwsError> {
         // This makes room on the disk.
         self.last_read = None;
-        let verdict = match read_database(self.aws, backup, self.deadline).await {
+        let verdict = match read_database(self, backup).await {
             Ok(Ok((facts, database))) => {
                 self.last_read = Some((backup.id.clone(), database));
                 Verdict::Good(facts)
@@ -168,23 +183,26 @@ impl<'a> Listing<'a> {
 
 /// Copies the database of a backup to the disk, and reads it. The outer error is about AWS, the inner one about the data.
 async fn read_database(
-    aws: &Aws,
+    listing: &Listing<'_>,
     backup: &Backup,
-    deadline: Timestamp,
 ) -> Result<Result<(Facts, Database), ReadError>, AwsError> {
-    let (id, at) = (&backup.id, backup.at);
+    let (aws, id, at, caller) = (listing.aws, &backup.id, backup.at, Arc::new(()));
     let reading = match &backup.source {
-        Source::StateStore(folder) => {
-            let meta = format!("{folder}/{id}/_etcd_backup.meta");
+        Source::StateStore => {
+            let Some(folder) = listing.main_folder() else {
+                let unknown = || lasting_error("s3:GetObject", "no state store is configured");
+                return Err(listing.failure.clone().unwrap_or_else(unknown));
+            };
+            let meta = format!("{id}/_etcd_backup.meta");
             let member = Member {
-                etcd_version: s3::etcd_version(aws, &meta).await?,
+                etcd_version: s3::etcd_version(aws, folder, &meta).await?,
                 is_full: false,
             };
-            let file = s3::download(aws, &format!("{folder}/{id}/etcd.backup.gz")).await?;
+            let file = s3::download(aws, folder, &format!("{id}/etcd.backup.gz")).await?;
             spawn_blocking(move || Ok(decompress(file).and_then(|file| examine(file, member, at))))
         }
-        Source::Volume { size_gib, .. } => {
-            let volume = SnapshotVolume::new(aws, id.as_str().into(), *size_gib, deadline);
+        Source::Volume(_) => {
+            let volume = SnapshotVolume::open(aws, id.as_str().into(), &caller).await?;
             spawn_blocking(move || {
                 let read = || {
                     let mut file = tempfile::tempfile()?;
@@ -192,7 +210,7 @@ async fn read_database(
                     examine(file, member, at)
                 };
                 let read = read();
-                volume.into_failure().map_or(Ok(read), Err)
+                volume.failure.into_inner().map_or(Ok(read), Err)
             })
         }
     };

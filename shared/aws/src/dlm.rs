@@ -1,9 +1,11 @@
 //! DLM (Amazon Data Lifecycle Manager): the policy that takes the snapshots.
 
+use std::collections::BTreeSet;
+
 use aws_config::retry::RetryConfig;
 use aws_sdk_dlm::types::{
-    GettablePolicyStateValues, LifecyclePolicy, PolicyDetails, ResourceTypeValues, Schedule,
-    SettablePolicyStateValues,
+    GettablePolicyStateValues, LifecyclePolicy, LifecyclePolicySummary, PolicyDetails,
+    ResourceTypeValues, Schedule, SettablePolicyStateValues, Tag,
 };
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
@@ -11,9 +13,9 @@ use etcd_backup_core::tags::Tags;
 use jiff::Timestamp;
 
 use crate::Aws;
+use crate::ec2::timestamp;
 use crate::error::{aws_error, incomplete};
 
-const LIST: &str = "dlm:GetLifecyclePolicies";
 /// The state of a policy that takes snapshots. The others are `DISABLED` and `ERROR`.
 pub const ENABLED: &str = "ENABLED";
 /// The tag of the policies that this project manages.
@@ -43,9 +45,8 @@ pub struct Policy {
 impl Policy {
     /// Whether it takes snapshots of a volume with these tags.
     pub fn targets(&self, tags: &Tags) -> bool {
-        let targets = self.details.target_tags().iter();
-        let mut targets = targets.filter_map(|tag| Some((tag.key()?, tag.value()?)));
-        targets.any(|(key, value)| tags.get(key).is_some_and(|found| found == value))
+        let mut targets = pairs(self.details.target_tags()).into_iter();
+        targets.any(|(key, value)| tags.get(&key) == Some(&value))
     }
 
     /// Whether the policy has our tag. Only then may a scheduled run change it.
@@ -54,37 +55,52 @@ impl Policy {
     }
 }
 
-/// The policies with our tag or our description. The first one is ours: the oldest with our tag, or the oldest with our
-/// description if there is none.
-pub async fn our_policies(aws: &Aws) -> Result<Vec<Policy>, AwsError> {
-    let listed = aws.dlm().get_lifecycle_policies().send().await;
-    let mut policies = Vec::new();
-    for summary in listed.map_err(aws_error(LIST))?.policies() {
-        let is_tagged = summary
-            .tags()
-            .is_some_and(|tags| is_ours(tags.get(MANAGED_BY.0)));
-        if is_tagged || summary.description() == Some(DLM_POLICY_DESCRIPTION) {
-            policies.extend(policy(aws, summary.policy_id().unwrap_or_default()).await?);
-        }
-    }
-    policies.sort_by_key(|policy| (!policy.is_adopted(), policy.created));
-    Ok(policies)
+/// The keys and values of tags in a policy, in any order.
+pub fn pairs(tags: &[Tag]) -> BTreeSet<(String, String)> {
+    let pair = |tag: &Tag| Some((tag.key.clone()?, tag.value.clone()?));
+    tags.iter().filter_map(pair).collect()
 }
 
-/// All policies that take snapshots of volumes now, whoever created them.
-pub async fn enabled_policies(aws: &Aws) -> Result<Vec<Policy>, AwsError> {
-    let listed = aws
-        .dlm()
-        .get_lifecycle_policies()
-        .state(GettablePolicyStateValues::Enabled)
-        .resource_types(ResourceTypeValues::Volume)
-        .send()
-        .await;
-    let mut policies = Vec::new();
-    for summary in listed.map_err(aws_error(LIST))?.policies() {
-        policies.extend(policy(aws, summary.policy_id().unwrap_or_default()).await?);
+/// The policies of an account that matter for etcd volumes.
+#[derive(Clone, Debug, Default)]
+pub struct Policies {
+    /// Those with our tag or our description. The first one is ours: the oldest with our tag, or else the oldest.
+    pub ours: Vec<Policy>,
+    /// All that take snapshots of volumes now, whoever created them. They are only read if ours doesn't.
+    pub enabled: Vec<Policy>,
+}
+
+/// Reads the policies.
+pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
+    let listed = aws.dlm().get_lifecycle_policies().send().await;
+    let listed = listed.map_err(aws_error("dlm:GetLifecyclePolicies"))?;
+    let mut found = Policies::default();
+    for summary in listed.policies() {
+        let managed_by = summary.tags().and_then(|tags| tags.get(MANAGED_BY.0));
+        if is_ours(managed_by) || summary.description() == Some(DLM_POLICY_DESCRIPTION) {
+            found.ours.extend(policy(aws, summary).await?);
+        }
     }
-    Ok(policies)
+    found
+        .ours
+        .sort_by_key(|policy| (!policy.is_adopted(), policy.created));
+    if found.ours.first().is_none_or(|ours| ours.state != ENABLED) {
+        for summary in listed.policies() {
+            if summary.state() == Some(&GettablePolicyStateValues::Enabled) {
+                found.enabled.extend(policy(aws, summary).await?);
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// What to do about a policy that takes snapshots of etcd volumes and isn't ours. It ends with a command.
+pub fn keep_or_adopt(region: &str, id: &str) -> String {
+    format!(
+        "Keep {id} as it is, or let converge manage it. For that, give it the right description, and see what would \
+         change:\naws dlm update-lifecycle-policy --region {region} --policy-id {id} --description \
+         '{DLM_POLICY_DESCRIPTION}' && invoke converge '{{\"action\":\"plan\"}}'"
+    )
 }
 
 fn is_ours(managed_by: Option<&String>) -> bool {
@@ -92,8 +108,9 @@ fn is_ours(managed_by: Option<&String>) -> bool {
 }
 
 /// Reads a policy. Returns `None` if it isn't a policy with schedules for volumes, because DLM can't turn it into one.
-async fn policy(aws: &Aws, id: &str) -> Result<Option<Policy>, AwsError> {
+async fn policy(aws: &Aws, summary: &LifecyclePolicySummary) -> Result<Option<Policy>, AwsError> {
     const OPERATION: &str = "dlm:GetLifecyclePolicy";
+    let id = summary.policy_id().unwrap_or_default();
     let answer = aws.dlm().get_lifecycle_policy().policy_id(id).send().await;
     let policy = match answer.map_err(aws_error(OPERATION)) {
         // Somebody has deleted it since it was listed.
@@ -111,10 +128,8 @@ async fn policy(aws: &Aws, id: &str) -> Result<Option<Policy>, AwsError> {
 }
 
 fn read_policy(policy: LifecyclePolicy) -> Option<Policy> {
-    let created = Timestamp::from_second(policy.date_created?.secs()).ok()?;
-    let modified = policy
-        .date_modified
-        .and_then(|time| Timestamp::from_second(time.secs()).ok());
+    let created = timestamp(&policy.date_created?)?;
+    let modified = policy.date_modified.as_ref().and_then(timestamp);
     let mut details = policy.policy_details?;
     for schedule in details.schedules.iter_mut().flatten() {
         remove_zeros(schedule);

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete, transient_error};
+use crate::error::{aws_error, incomplete, lasting_error};
 
 /// The partition key.
 const CLUSTER: &str = "cluster";
@@ -69,10 +69,7 @@ pub async fn record(
                  --table-name {table} --key '{{\"{CLUSTER}\":{{\"S\":\"{key}\"}}}}'",
                 aws.region()
             );
-            AwsError {
-                is_transient: false,
-                ..transient_error(GET, message)
-            }
+            lasting_error(GET, message)
         }),
     }
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 
 use aws_config::retry::RetryConfig;
 use aws_config::stalled_stream_protection::StalledStreamProtectionConfig;
-use aws_sdk_ebs::config::Builder;
-use aws_sdk_ebs::primitives::ByteStream;
-use aws_sdk_ebs::types::{ChecksumAlgorithm, Tag};
+use aws_sdk_ebs::Client;
+use aws_sdk_ebs::types::{Block, ChecksumAlgorithm, Tag};
 use aws_smithy_runtime_api::box_error::BoxError;
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::base64;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use etcd_backup_core::cluster::Encryption;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::SnapshotId;
-use etcd_backup_core::restore_record::Encryption;
 use etcd_backup_core::tags::Tags;
+use futures::TryFutureExt;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -30,10 +30,10 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete, transient_error};
+use crate::error::{aws_error, incomplete, lasting_error, transient_error};
 
-pub(crate) const LIST: &str = "ebs:ListSnapshotBlocks";
-pub(crate) const GET: &str = "ebs:GetSnapshotBlock";
+const LIST: &str = "ebs:ListSnapshotBlocks";
+const GET: &str = "ebs:GetSnapshotBlock";
 const START: &str = "ebs:StartSnapshot";
 const PUT: &str = "ebs:PutSnapshotBlock";
 const COMPLETE: &str = "ebs:CompleteSnapshot";
@@ -45,98 +45,74 @@ const WAIT_MAX: Duration = Duration::from_secs(6);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes in a block.
-pub const BLOCK_BYTES: u64 = 512 * 1024;
+pub(crate) const BLOCK_BYTES: u64 = 512 * 1024;
 /// A longer list would take more than 50 MiB of memory. The volumes of etcd have 20 GiB, which is a tenth of this.
 const BLOCKS_MAX: usize = 400_000;
 
-/// A block of a snapshot that has data.
-#[derive(Clone, Debug)]
-pub struct Block {
-    /// Its position in the volume, in blocks.
-    pub index: i32,
-    token: String,
+/// A client that doesn't repeat calls.
+pub(crate) fn client(aws: &Aws) -> Client {
+    let config = aws_sdk_ebs::config::Builder::from(&aws.0.config)
+        .retry_config(RetryConfig::disabled())
+        .stalled_stream_protection(StalledStreamProtectionConfig::disabled());
+    Client::from_conf(config.build())
 }
 
 /// Lists the blocks of a snapshot that have data, in ascending order. All other blocks have only zeros.
 ///
-/// # Errors
-///
-/// If EBS refuses the call, or fails for half a minute.
-pub async fn list_blocks(aws: &Aws, snapshot: &SnapshotId) -> Result<Vec<Block>, AwsError> {
+/// Also returns the size of its volume in bytes.
+pub(crate) async fn list_blocks(
+    ebs: &Client,
+    snapshot: &SnapshotId,
+) -> Result<(Vec<Block>, u64), AwsError> {
+    let list = ebs.list_snapshot_blocks().snapshot_id(snapshot.as_str());
+    let mut list = list.max_results(10_000);
     let mut blocks = Vec::new();
-    let mut next = None;
     loop {
-        let page = retry(LIST, || async {
-            aws.ebs()
-                .list_snapshot_blocks()
-                .snapshot_id(snapshot.as_str())
-                .max_results(10_000)
-                .set_next_token(next.clone())
-                .customize()
-                .config_override(without_retries())
-                .send()
-                .await
-                .map_err(ebs_error(LIST))
-        });
-        let page = page.await?;
-        for block in page.blocks() {
-            let (index, token) = block
-                .block_index()
-                .zip(block.block_token())
-                .ok_or_else(|| incomplete(LIST))?;
-            blocks.push(Block {
-                index,
-                token: token.to_owned(),
-            });
-        }
+        let page = retry(LIST, || list.clone().send().map_err(ebs_error(LIST))).await?;
+        blocks.extend(page.blocks.into_iter().flatten());
         if blocks.len() > BLOCKS_MAX {
-            return Err(AwsError {
-                is_transient: false,
-                ..transient_error(LIST, "the snapshot has too much data to be read")
-            });
+            return Err(lasting_error(
+                LIST,
+                "the snapshot has too much data to be read",
+            ));
         }
-        next = page.next_token.filter(|token| !token.is_empty());
-        if next.is_none() {
-            return Ok(blocks);
+        match page.next_token.filter(|token| !token.is_empty()) {
+            Some(token) => list = list.next_token(token),
+            None => {
+                let size_gib = page.volume_size.ok_or_else(|| incomplete(LIST))?;
+                return Ok((blocks, size_gib.unsigned_abs() << 30));
+            }
         }
     }
 }
 
 /// Reads a block of [`BLOCK_BYTES`] bytes.
-///
-/// # Errors
-///
-/// If EBS refuses the call, or fails for half a minute.
-pub async fn get_block(
-    aws: &Aws,
-    snapshot: &SnapshotId,
-    block: &Block,
+pub(crate) async fn get_block(
+    ebs: Client,
+    snapshot: SnapshotId,
+    block: Block,
 ) -> Result<Vec<u8>, AwsError> {
+    let get = ebs
+        .get_snapshot_block()
+        .snapshot_id(snapshot.as_str())
+        .set_block_index(block.block_index)
+        .set_block_token(block.block_token);
     let attempt = || async {
-        let answer = aws
-            .ebs()
-            .get_snapshot_block()
-            .snapshot_id(snapshot.as_str())
-            .block_index(block.index)
-            .block_token(&block.token)
-            .customize()
-            .config_override(without_retries())
-            .send()
-            .await
-            .map_err(ebs_error(GET))?;
+        let answer = get.clone().send().await.map_err(ebs_error(GET))?;
         let body = answer.block_data.collect().await;
         let contents = body
             .map_err(|error| transient_error(GET, error.to_string()))?
             .to_vec();
-        if contents.len() as u64 != BLOCK_BYTES
-            || answer.checksum != Some(base64::encode(Sha256::digest(&contents)))
-        {
-            let message = format!("block {} has a wrong size or checksum", block.index);
-            return Err(transient_error(GET, message));
+        if contents.len() as u64 != BLOCK_BYTES || answer.checksum != Some(checksum(&contents)) {
+            return Err(transient_error(GET, "a block has a wrong size or checksum"));
         }
         Ok(contents)
     };
     retry(GET, attempt).await
+}
+
+fn checksum(block: &[u8]) -> String {
+    base64::encode(Sha256::digest(block))
 }
 
 /// Receives the index and the contents of a block.
@@ -156,7 +132,8 @@ pub async fn write_snapshot(
     tags: &Tags,
     write: impl FnOnce(&mut SendBlock) -> Result<(), BoxError> + Send + 'static,
 ) -> Result<SnapshotId, AwsError> {
-    let snapshot = &start_snapshot(aws, size_gib, encryption, tags).await?;
+    let ebs = &client(aws);
+    let snapshot = &start_snapshot(ebs, size_gib, encryption, tags).await?;
     let (sender, mut receiver) = mpsc::channel(1);
     let writing = spawn_blocking(move || {
         write(&mut |index, block| {
@@ -166,27 +143,19 @@ pub async fn write_snapshot(
     });
     let blocks = stream::poll_fn(|context| receiver.poll_recv(context));
     let count = blocks
-        .map(|(index, block)| put_block(aws, snapshot, index, block))
+        .map(|(index, block)| put_block(ebs, snapshot, index, block))
         .buffer_unordered(SENT_AT_ONCE)
         .try_fold(0, async |count, ()| Ok(count + 1))
         .await?;
     let written = writing.await.map_err(BoxError::from).flatten();
-    written.map_err(|error| AwsError {
-        is_transient: false,
-        ..transient_error(PUT, format!("the data can't be written: {error}"))
-    })?;
-    let completed = retry(COMPLETE, || async {
-        aws.ebs()
-            .complete_snapshot()
-            .snapshot_id(snapshot.as_str())
-            .changed_blocks_count(count)
-            .customize()
-            .config_override(without_retries())
-            .send()
-            .await
-            .map_err(ebs_error(COMPLETE))
-    });
-    match completed.await {
+    written.map_err(|error| lasting_error(PUT, format!("the data can't be written: {error}")))?;
+    let complete = ebs.complete_snapshot().snapshot_id(snapshot.as_str());
+    let complete = complete.changed_blocks_count(count);
+    match retry(COMPLETE, || {
+        complete.clone().send().map_err(ebs_error(COMPLETE))
+    })
+    .await
+    {
         // An answer was lost, so the snapshot is complete.
         Err(error) if !error.is("ResourceNotFoundException") => Err(error),
         _ => Ok(snapshot.clone()),
@@ -194,7 +163,7 @@ pub async fn write_snapshot(
 }
 
 async fn start_snapshot(
-    aws: &Aws,
+    ebs: &Client,
     size_gib: i32,
     encryption: Option<&Encryption>,
     tags: &Tags,
@@ -203,64 +172,43 @@ async fn start_snapshot(
     let tags = tags.map(|(key, value)| Tag::builder().key(key).value(value).build());
     // The same token returns the same snapshot, even if it has failed. So each attempt to write needs another one.
     let token = Uuid::new_v4();
-    let start = aws
-        .ebs()
+    let start = ebs
         .start_snapshot()
         .volume_size(size_gib.into())
         .set_tags(Some(tags.collect()))
         .set_encrypted(encryption.map(|_| true))
         .set_kms_key_arn(encryption.and_then(|encryption| encryption.kms_key_arn.clone()))
         .client_token(token.to_string());
-    let started = retry(START, || async {
-        let start = start.clone().customize();
-        let answer = start.config_override(without_retries()).send().await;
-        answer.map_err(ebs_error(START))
-    });
+    let started = retry(START, || start.clone().send().map_err(ebs_error(START)));
     let id = started.await?.snapshot_id;
     Ok(id.ok_or_else(|| incomplete(START))?.into())
 }
 
 async fn put_block(
-    aws: &Aws,
+    ebs: &Client,
     snapshot: &SnapshotId,
     index: u64,
     block: Vec<u8>,
 ) -> Result<(), AwsError> {
-    let checksum = base64::encode(Sha256::digest(&block));
-    let length = block.len() as i32;
-    let block = ByteStream::from(block).into_inner();
     let attempt = || async {
-        let body = block.try_clone().expect("the block is in memory");
-        aws.ebs()
+        let answer = ebs
             .put_snapshot_block()
             .snapshot_id(snapshot.as_str())
             .block_index(index as i32)
-            .data_length(length)
-            .checksum(&checksum)
+            .data_length(block.len() as i32)
+            .checksum(checksum(&block))
             .checksum_algorithm(ChecksumAlgorithm::ChecksumAlgorithmSha256)
-            .block_data(ByteStream::new(body))
-            .customize()
-            .config_override(without_retries())
+            .block_data(block.clone().into())
             .send()
-            .await
-            .map(drop)
-            .map_err(|error| {
-                let error = ebs_error(PUT)(error);
-                // EBS may not know a new snapshot at once.
-                let is_transient = error.is_transient || error.is("ResourceNotFoundException");
-                AwsError {
-                    is_transient,
-                    ..error
-                }
-            })
+            .await;
+        answer.map(drop).map_err(|error| {
+            let mut error = ebs_error(PUT)(error);
+            // EBS may not know a new snapshot at once.
+            error.is_transient |= error.is("ResourceNotFoundException");
+            error
+        })
     };
     retry(PUT, attempt).await
-}
-
-fn without_retries() -> Builder {
-    Builder::new()
-        .retry_config(RetryConfig::disabled())
-        .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
 }
 
 async fn retry<T, Attempt>(

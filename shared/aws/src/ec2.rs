@@ -6,11 +6,11 @@ use std::sync::Arc;
 use aws_sdk_ec2::types;
 use aws_smithy_types::DateTime;
 use etcd_backup_core::cluster::{
-    Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
+    Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
-use etcd_backup_core::restore_record::{Creation, Encryption};
+use etcd_backup_core::restore_record::NewVolume;
 use etcd_backup_core::tags::{CLUSTER, CLUSTER_OWNED, Tags};
 use jiff::Timestamp;
 
@@ -30,26 +30,27 @@ pub fn has_tag_key<'a>(keys: impl IntoIterator<Item = &'a str>) -> Filter {
     ("tag-key".to_owned(), keys.collect())
 }
 
-/// The filters for the resources of a cluster. A resource may have only one of the two tags. EC2 combines filters with
-/// "and", so each filter needs its own call.
-fn cluster_filters(cluster: &ClusterName) -> [Filter; 2] {
-    [
-        (format!("tag:{CLUSTER}"), vec![cluster.to_string()]),
-        (
-            format!("tag:{CLUSTER_OWNED}{cluster}"),
-            vec!["owned".to_owned()],
-        ),
-    ]
+/// Lists the resources of a cluster, which may have only one of its two tags.
+///
+/// EC2 combines filters with "and", so each tag needs its own call.
+async fn of_cluster<T, Id: Ord>(
+    cluster: &ClusterName,
+    list: impl AsyncFn(Filter) -> Result<Vec<T>, AwsError>,
+    id: impl Fn(&T) -> &Id,
+) -> Result<Vec<T>, AwsError> {
+    let filter = |key: &str, value: &str| (format!("tag:{key}"), vec![value.to_owned()]);
+    let by_name = list(filter(CLUSTER, cluster.as_str()));
+    let by_owner = list(filter(&format!("{CLUSTER_OWNED}{cluster}"), "owned"));
+    let (mut found, by_owner) = tokio::try_join!(by_name, by_owner)?;
+    found.extend(by_owner);
+    found.sort_by(|a, b| id(a).cmp(id(b)));
+    found.dedup_by(|a, b| id(a) == id(b));
+    Ok(found)
 }
 
 /// All volumes of a cluster, including those without etcd tags.
 pub async fn cluster_volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Volume>, AwsError> {
-    let [by_name, by_owner] = cluster_filters(cluster);
-    let (mut found, by_owner) = tokio::try_join!(volumes(aws, by_name), volumes(aws, by_owner))?;
-    found.extend(by_owner);
-    found.sort_by(|a, b| a.id.cmp(&b.id));
-    found.dedup_by(|a, b| a.id == b.id);
-    Ok(found)
+    of_cluster(cluster, |filter| volumes(aws, filter), |found| &found.id).await
 }
 
 /// All snapshots of a cluster that this account owns.
@@ -59,15 +60,8 @@ pub async fn cluster_snapshots(
     aws: &Aws,
     cluster: &ClusterName,
 ) -> Result<Vec<Snapshot>, AwsError> {
-    let [by_name, by_owner] = cluster_filters(cluster);
-    let (mut found, by_owner) = tokio::try_join!(
-        snapshots(aws, by_name, None),
-        snapshots(aws, by_owner, None)
-    )?;
-    found.extend(by_owner);
-    found.sort_by(|a, b| a.id.cmp(&b.id));
-    found.dedup_by(|a, b| a.id == b.id);
-    Ok(found)
+    let list = |filter| snapshots(aws, filter, None);
+    of_cluster(cluster, list, |found| &found.id).await
 }
 
 /// The number of values that EC2 accepts in a filter.
@@ -165,27 +159,27 @@ pub async fn create_snapshot(
 /// Creates a volume with these tags. A repeated call with the same client token returns the same volume.
 pub async fn create_volume(
     aws: &Aws,
-    (snapshot, zone): (&SnapshotId, &str),
-    creation: &Creation,
+    new: &NewVolume,
+    zone: &str,
     encryption: Option<&Encryption>,
     tags: &Tags,
 ) -> Result<VolumeId, AwsError> {
     const OPERATION: &str = "ec2:CreateVolume";
     // EC2 returns the IOPS of a gp2 volume, but doesn't accept them in a request.
-    let has_own_iops = creation.kind.volume_type != "gp2";
+    let has_own_iops = new.kind.volume_type != "gp2";
     let created = aws
         .ec2()
         .create_volume()
-        .snapshot_id(snapshot.as_str())
+        .set_snapshot_id(new.snapshot.as_ref().map(SnapshotId::to_string))
         .availability_zone(zone)
-        .volume_type(creation.kind.volume_type.as_str().into())
-        .size(creation.kind.size_gib)
-        .set_iops(creation.kind.iops.filter(|_| has_own_iops))
-        .set_throughput(creation.kind.throughput)
+        .volume_type(new.kind.volume_type.as_str().into())
+        .size(new.kind.size_gib)
+        .set_iops(new.kind.iops.filter(|_| has_own_iops))
+        .set_throughput(new.kind.throughput)
         .set_encrypted(encryption.map(|_| true))
         .set_kms_key_id(encryption.and_then(|encryption| encryption.kms_key_arn.clone()))
-        .set_volume_initialization_rate(creation.initialization_rate)
-        .client_token(creation.client_token.to_string())
+        .set_volume_initialization_rate(new.initialization_rate)
+        .client_token(new.client_token.to_string())
         .tag_specifications(sdk_specification(types::ResourceType::Volume, tags))
         .send()
         .await
@@ -201,31 +195,27 @@ fn sdk_specification(resource: types::ResourceType, tags: &Tags) -> types::TagSp
         .build()
 }
 
-/// Writes tags to a volume.
-pub async fn create_tags(aws: &Aws, volume: &VolumeId, tags: &Tags) -> Result<(), AwsError> {
-    let answer = aws
-        .ec2()
-        .create_tags()
-        .resources(volume.as_str())
-        .set_tags(Some(sdk_tags(tags)))
-        .send()
-        .await;
-    answer.map(drop).map_err(aws_error("ec2:CreateTags"))
-}
-
-/// Deletes the tags with these keys.
-pub async fn delete_tags(aws: &Aws, volume: &VolumeId, keys: &[&str]) -> Result<(), AwsError> {
-    let tags = keys
-        .iter()
-        .map(|key| types::Tag::builder().key(*key).build());
-    let answer = aws
-        .ec2()
-        .delete_tags()
-        .resources(volume.as_str())
-        .set_tags(Some(tags.collect()))
-        .send()
-        .await;
-    answer.map(drop).map_err(aws_error("ec2:DeleteTags"))
+/// Deletes the tags of a volume that have these keys, and then adds others. A volume can have only 50 tags.
+pub async fn change_tags(
+    aws: &Aws,
+    volume: &VolumeId,
+    deleted: &[&str],
+    added: &Tags,
+) -> Result<(), AwsError> {
+    if !deleted.is_empty() {
+        let tag = |key: &&str| types::Tag::builder().key(*key).build();
+        let delete = aws.ec2().delete_tags().resources(volume.as_str());
+        let answer = delete
+            .set_tags(Some(deleted.iter().map(tag).collect()))
+            .send();
+        answer.await.map_err(aws_error("ec2:DeleteTags"))?;
+    }
+    if !added.is_empty() {
+        let create = aws.ec2().create_tags().resources(volume.as_str());
+        let answer = create.set_tags(Some(sdk_tags(added))).send();
+        answer.await.map_err(aws_error("ec2:CreateTags"))?;
+    }
+    Ok(())
 }
 
 pub(crate) fn sdk_filter((name, values): Filter) -> types::Filter {
@@ -241,18 +231,19 @@ fn sdk_tags(tags: &Tags) -> Vec<types::Tag> {
 }
 
 fn read_tags(tags: &[types::Tag]) -> Tags {
-    let pair = |tag: &types::Tag| {
-        Some((
-            tag.key()?.to_owned(),
-            tag.value().unwrap_or_default().to_owned(),
-        ))
-    };
-    tags.iter().filter_map(pair).collect()
+    let text = |text: Option<&str>| text.unwrap_or_default().to_owned();
+    let pair = |tag: &types::Tag| (text(tag.key()), text(tag.value()));
+    tags.iter().map(pair).collect()
 }
 
 /// Drops fractions of a second, because AWS services return the same time with different precision.
 pub(crate) fn timestamp(time: &DateTime) -> Option<Timestamp> {
     Timestamp::from_second(time.secs()).ok()
+}
+
+fn read_encryption(is_encrypted: Option<bool>, key: Option<&str>) -> Option<Encryption> {
+    let kms_key_arn = key.map(str::to_owned);
+    is_encrypted?.then_some(Encryption { kms_key_arn })
 }
 
 fn read_volume(volume: &types::Volume) -> Option<Volume> {
@@ -273,8 +264,7 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
             iops: volume.iops(),
             throughput: volume.throughput(),
         },
-        encrypted: volume.encrypted().unwrap_or(false),
-        kms_key_id: volume.kms_key_id().map(str::to_owned),
+        encryption: read_encryption(volume.encrypted(), volume.kms_key_id()),
         attachment: volume.attachments().first().and_then(|attachment| {
             Some(Attachment {
                 instance: attachment.instance_id()?.into(),
@@ -299,8 +289,7 @@ fn read_snapshot(snapshot: &types::Snapshot) -> Option<Snapshot> {
         },
         started: timestamp(snapshot.start_time()?)?,
         size_gib: snapshot.volume_size()?,
-        encrypted: snapshot.encrypted().unwrap_or(false),
-        kms_key_id: snapshot.kms_key_id().map(str::to_owned),
+        encryption: read_encryption(snapshot.encrypted(), snapshot.kms_key_id()),
         tags: read_tags(snapshot.tags()).into(),
     })
 }

@@ -67,6 +67,14 @@ pub(crate) fn transient_error(operation: &'static str, message: impl Into<String
     }
 }
 
+/// The error for an answer that can't be used, however often the call is repeated.
+pub(crate) fn lasting_error(operation: &'static str, message: impl Into<String>) -> AwsError {
+    AwsError {
+        is_transient: false,
+        ..transient_error(operation, message)
+    }
+}
+
 /// The error for an answer without a field that AWS always returns.
 pub(crate) fn incomplete(operation: &'static str) -> AwsError {
     transient_error(operation, "a field is missing in the answer")

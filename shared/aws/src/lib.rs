@@ -1,7 +1,8 @@
 //! The calls to AWS as plain functions, and the code that runs a Lambda function.
 //!
-//! If AWS refuses a call, a function returns an [`AwsError`](etcd_backup_core::error::AwsError). Other crates don't see SDK types, except DLM's `PolicyDetails`. The endpoint, the Region and the credentials come
-//! from the SDK's standard environment variables, so the tests run the same binaries as Lambda.
+//! If AWS refuses a call, a function returns an [`AwsError`](etcd_backup_core::error::AwsError). Other crates don't see
+//! SDK types, except DLM's `PolicyDetails`. The endpoint, the Region and the credentials come from the SDK's
+//! standard environment variables, so the tests run the same binaries as Lambda.
 
 pub mod backups;
 pub mod dlm;
@@ -72,7 +73,6 @@ clients! {
     autoscaling: aws_sdk_autoscaling,
     dlm: aws_sdk_dlm,
     dynamodb: aws_sdk_dynamodb,
-    ebs: aws_sdk_ebs,
     ec2: aws_sdk_ec2,
     iam: aws_sdk_iam,
     kms: aws_sdk_kms,

@@ -18,20 +18,11 @@ const ROLE_API_SERVER: &str = "k8s.io/role/apiserver";
 const ROLE_NODE: &str = "k8s.io/role/node";
 const TERMINATE: &str = "ec2:TerminateInstances";
 
-/// The state of a master that isn't terminated yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MasterState {
-    /// It is running, starting or stopped.
-    Present,
-    /// EC2 is terminating it.
-    ShuttingDown,
-}
-
 /// A master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Master {
-    /// Its state.
-    pub state: MasterState,
+    /// Whether EC2 is terminating it. Otherwise it is running, starting or stopped.
+    pub is_terminating: bool,
     /// Whether it runs etcd. Nodes that only run an API server don't.
     pub runs_etcd: bool,
 }
@@ -65,9 +56,7 @@ pub async fn masters(
 /// The cluster's other nodes.
 pub async fn nodes(aws: &Aws, cluster: &ClusterName) -> Result<BTreeSet<InstanceId>, AwsError> {
     let nodes = instances(aws, cluster, has_tag_key([ROLE_NODE])).await?;
-    let present = nodes
-        .into_iter()
-        .filter(|(_, node)| node.state == MasterState::Present);
+    let present = nodes.into_iter().filter(|(_, node)| !node.is_terminating);
     Ok(present.map(|(id, _)| id).collect())
 }
 
@@ -93,14 +82,19 @@ async fn instances(
             let id = instance
                 .instance_id()
                 .ok_or_else(|| incomplete(OPERATION))?;
-            let state = match instance.state().and_then(|state| state.name()) {
+            let is_terminating = match instance.state().and_then(|state| state.name()) {
                 Some(InstanceStateName::Terminated) => continue,
-                Some(InstanceStateName::ShuttingDown) => MasterState::ShuttingDown,
-                _ => MasterState::Present,
+                state => state == Some(&InstanceStateName::ShuttingDown),
             };
             let mut keys = instance.tags().iter().filter_map(|tag| tag.key());
             let runs_etcd = keys.any(|key| [ROLE_MASTER, ROLE_CONTROL_PLANE].contains(&key));
-            masters.insert(id.into(), Master { state, runs_etcd });
+            masters.insert(
+                id.into(),
+                Master {
+                    is_terminating,
+                    runs_etcd,
+                },
+            );
         }
     }
     Ok(masters)
@@ -156,27 +150,21 @@ pub async fn protected(
     masters: &BTreeMap<InstanceId, Master>,
 ) -> Result<BTreeSet<InstanceId>, AwsError> {
     let mut protected = BTreeSet::new();
-    for (id, master) in masters {
-        if master.state == MasterState::Present && is_protected(aws, id).await? {
+    for (id, _) in masters.iter().filter(|(_, master)| !master.is_terminating) {
+        let answer = aws
+            .ec2()
+            .describe_instance_attribute()
+            .instance_id(id.as_str())
+            .attribute(InstanceAttributeName::DisableApiTermination)
+            .send()
+            .await
+            .map_err(aws_error("ec2:DescribeInstanceAttribute"))?;
+        let protection = answer.disable_api_termination;
+        if protection.is_some_and(|protection| protection.value == Some(true)) {
             protected.insert(id.clone());
         }
     }
     Ok(protected)
-}
-
-async fn is_protected(aws: &Aws, instance: &InstanceId) -> Result<bool, AwsError> {
-    let answer = aws
-        .ec2()
-        .describe_instance_attribute()
-        .instance_id(instance.as_str())
-        .attribute(InstanceAttributeName::DisableApiTermination)
-        .send()
-        .await
-        .map_err(aws_error("ec2:DescribeInstanceAttribute"))?;
-    let protection = answer.disable_api_termination();
-    Ok(protection
-        .and_then(|protection| protection.value())
-        .unwrap_or(false))
 }
 
 /// Whether this function may terminate these instances. EC2 says so without terminating them.

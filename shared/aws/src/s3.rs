@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::Region;
+use aws_sdk_s3::error::SdkError;
+use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Error;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName};
 use etcd_backup_core::settings::StateStore;
@@ -42,20 +44,21 @@ pub async fn folders(
     cluster: &ClusterName,
     etcd_clusters: &BTreeSet<EtcdClusterName>,
 ) -> Result<Vec<Folder>, AwsError> {
-    let answers = stores.iter().map(|store| async move {
-        let folders = timeout(TIMEOUT, folders_in(aws, store, cluster, etcd_clusters)).await;
-        folders
-            .unwrap_or_else(|_| Err(transient_error(LIST, "no answer in time")))
-            .map_err(|error| AwsError {
-                message: format!("s3://{}: {}", store.bucket, error.message),
-                ..error
-            })
+    let answers = stores.iter().map(async |store| {
+        let names = etcd_clusters.iter();
+        let folders = try_join_all(names.map(|name| folder(aws, store, cluster, name)));
+        let folders = timeout(TIMEOUT, folders).await;
+        let folders = folders.unwrap_or_else(|_| Err(transient_error(LIST, "no answer in time")));
+        folders.map_err(|error| AwsError {
+            message: format!("s3://{}: {}", store.bucket, error.message),
+            ..error
+        })
     });
     // The cluster's store is the one with the newest backup. Others may have old copies.
     let rank = |folders: &[Folder]| {
         let ranks = folders.iter().map(|folder| {
             let newest = folder.newest_backup().map(|(time, _)| time);
-            (!folder.files.is_empty(), newest)
+            (folder.exists(), newest)
         });
         ranks.max()
     };
@@ -73,59 +76,69 @@ pub async fn folders(
     }
 }
 
-async fn folders_in(
+async fn folder(
     aws: &Aws,
     store: &StateStore,
     cluster: &ClusterName,
-    etcd_clusters: &BTreeSet<EtcdClusterName>,
-) -> Result<Vec<Folder>, AwsError> {
-    let (bucket, prefix) = (
-        &store.bucket,
-        format!("{}{cluster}/backups/etcd/", store.prefix),
-    );
-    let s3 = &client(aws, bucket, &prefix).await?;
-    let folders = etcd_clusters.iter().map(|etcd_cluster| {
-        let path = format!("{prefix}{etcd_cluster}");
-        async move {
-            let mut folder = Folder {
-                cluster: cluster.clone(),
-                etcd_cluster: etcd_cluster.clone(),
-                url: format!("s3://{bucket}/{path}"),
-                files: list(s3, bucket, &format!("{path}/")).await?,
-                created: None,
-                expirations: BTreeMap::new(),
-            };
-            read_dates(s3, &mut folder).await?;
-            Ok(folder)
-        }
-    });
-    try_join_all(folders).await
+    etcd_cluster: &EtcdClusterName,
+) -> Result<Folder, AwsError> {
+    let StateStore { bucket, prefix } = store;
+    let path = format!("{prefix}{cluster}/backups/etcd/{etcd_cluster}");
+    let (mut region, prefix) = (aws.region(), format!("{path}/"));
+    let mut files = list(aws.s3(), bucket, &prefix).await;
+    // kops recommends us-east-1, wherever the clusters are. If S3 refuses a listing, it names the bucket's Region.
+    if let Some(refusal) = files.as_ref().err().and_then(SdkError::raw_response)
+        && let Some(other) = refusal.headers().get("x-amz-bucket-region")
+        && other != region
+    {
+        region = other.to_owned();
+        files = list(&client(aws, &region), bucket, &prefix).await;
+    }
+    let mut folder = Folder {
+        cluster: cluster.clone(),
+        etcd_cluster: etcd_cluster.clone(),
+        url: format!("s3://{bucket}/{path}"),
+        region,
+        files: files.map_err(aws_error(LIST))?,
+        created: None,
+        expirations: BTreeMap::new(),
+    };
+    read_dates(aws, &mut folder).await?;
+    Ok(folder)
 }
 
 /// Whether the state store has the keys without which a new master can't boot.
 pub async fn has_private_keys(aws: &Aws, folder: &Folder) -> Result<bool, AwsError> {
     let (bucket, path) = split(&folder.url);
-    let cluster = path.split("/backups/").next().unwrap_or_default();
-    let keys = format!("{cluster}/pki/private/");
-    let s3 = client(aws, bucket, &keys).await?;
-    Ok(!list(&s3, bucket, &keys).await?.is_empty())
+    let (cluster, _) = path.rsplit_once("/backups/etcd/").unwrap_or_default();
+    let (s3, keys) = (
+        client(aws, &folder.region),
+        format!("{cluster}/pki/private/"),
+    );
+    let keys = list(&s3, bucket, &keys).await.map_err(aws_error(LIST))?;
+    Ok(!keys.is_empty())
 }
 
 /// The version of etcd in a JSON file of etcd-manager: the spec of an etcd cluster, or the description of a backup.
-pub async fn etcd_version(aws: &Aws, url: &str) -> Result<Option<String>, AwsError> {
-    let json: Value = serde_json::from_reader(download(aws, url).await?).unwrap_or_default();
+pub async fn etcd_version(
+    aws: &Aws,
+    folder: &Folder,
+    file: &str,
+) -> Result<Option<String>, AwsError> {
+    let file = download(aws, folder, file).await?;
+    let json: Value = serde_json::from_reader(file).unwrap_or_default();
     let spec = json.get("clusterSpec").unwrap_or(&json);
     Ok(spec["etcdVersion"].as_str().map(str::to_owned))
 }
 
-/// Downloads `s3://bucket/path` to a temporary file.
-pub async fn download(aws: &Aws, url: &str) -> Result<File, AwsError> {
-    let (bucket, key) = split(url);
-    let s3 = client(aws, bucket, key).await?;
+/// Downloads a file of a folder to a temporary file.
+pub async fn download(aws: &Aws, folder: &Folder, file: &str) -> Result<File, AwsError> {
+    let (bucket, path) = split(&folder.url);
+    let get = client(aws, &folder.region).get_object();
+    let get = get.bucket(bucket).key(format!("{path}/{file}"));
     let mut attempts = 0;
     loop {
-        let answer = s3.get_object().bucket(bucket).key(key).send().await;
-        let mut body = answer.map_err(aws_error(GET))?.body;
+        let mut body = get.clone().send().await.map_err(aws_error(GET))?.body;
         let download = async {
             let mut file = tempfile::tempfile()?;
             while let Some(bytes) = body.try_next().await? {
@@ -149,32 +162,17 @@ fn split(url: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// A client for the bucket's Region. kops recommends us-east-1, wherever the clusters are.
-async fn client(aws: &Aws, bucket: &str, prefix: &str) -> Result<Client, AwsError> {
-    let own = aws.s3();
-    let Err(error) = own
-        .list_objects_v2()
-        .bucket(bucket)
-        .prefix(prefix)
-        .max_keys(1)
-        .send()
-        .await
-    else {
-        return Ok(own.clone());
-    };
-    let header = error
-        .raw_response()
-        .and_then(|response| response.headers().get("x-amz-bucket-region"));
-    match header.map(|region| Region::new(region.to_owned())) {
-        Some(region) if own.config().region() != Some(&region) => Ok(Client::from_conf(
-            own.config().to_builder().region(region).build(),
-        )),
-        _ => Err(aws_error(LIST)(error)),
-    }
+fn client(aws: &Aws, region: &str) -> Client {
+    let config = aws.s3().config().to_builder();
+    Client::from_conf(config.region(Region::new(region.to_owned())).build())
 }
 
 /// The paths of all files in a folder.
-async fn list(s3: &Client, bucket: &str, folder: &str) -> Result<BTreeSet<String>, AwsError> {
+async fn list(
+    s3: &Client,
+    bucket: &str,
+    folder: &str,
+) -> Result<BTreeSet<String>, SdkError<ListObjectsV2Error>> {
     let mut pages = s3
         .list_objects_v2()
         .bucket(bucket)
@@ -182,20 +180,16 @@ async fn list(s3: &Client, bucket: &str, folder: &str) -> Result<BTreeSet<String
         .into_paginator()
         .send();
     let mut files = BTreeSet::new();
-    while let Some(page) = pages.next().await {
-        let page = page.map_err(aws_error(LIST))?;
-        let keys = page
-            .contents()
-            .iter()
-            .filter_map(|object| object.key()?.strip_prefix(folder));
-        files.extend(keys.map(str::to_owned));
+    while let Some(page) = pages.try_next().await? {
+        let keys = page.contents().iter().filter_map(|object| object.key());
+        files.extend(keys.filter_map(|key| Some(key.strip_prefix(folder)?.to_owned())));
     }
     Ok(files)
 }
 
 /// Reads when the control files were written, and when a lifecycle rule will delete them. This needs no KMS key.
-async fn read_dates(s3: &Client, folder: &mut Folder) -> Result<(), AwsError> {
-    let (bucket, path) = split(&folder.url);
+async fn read_dates(aws: &Aws, folder: &mut Folder) -> Result<(), AwsError> {
+    let (s3, (bucket, path)) = (client(aws, &folder.region), split(&folder.url));
     for file in [CREATED, SPEC] {
         if !folder.files.contains(file) {
             continue;

@@ -39,10 +39,7 @@ impl Backup {
         Self {
             id: snapshot.id.as_str().into(),
             at: snapshot.started,
-            source: Source::Volume {
-                id: snapshot.volume_id.clone(),
-                size_gib: snapshot.size_gib,
-            },
+            source: Source::Volume(snapshot.volume_id.clone()),
             is_pending: snapshot.state == SnapshotState::Pending,
         }
     }
@@ -57,7 +54,7 @@ impl Backup {
             backups.extend(folder.backups().map(|(at, name)| Self {
                 id: name.into(),
                 at,
-                source: Source::StateStore(folder.url.clone()),
+                source: Source::StateStore,
                 is_pending: false,
             }));
         }
@@ -68,23 +65,18 @@ impl Backup {
 /// Where a backup is.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Source {
-    /// It is a snapshot of this volume.
-    Volume {
-        /// The volume. It may no longer exist.
-        id: VolumeId,
-        /// Its size in GiB.
-        size_gib: i32,
-    },
-    /// It is in this folder of kops's state store: `s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main`.
-    StateStore(String),
+    /// It is a snapshot of this volume, which may no longer exist.
+    Volume(VolumeId),
+    /// It is in kops's state store.
+    StateStore,
 }
 
 impl Source {
     /// The kind of backup, as answers name it.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Volume { .. } => "snapshot",
-            Self::StateStore(_) => "kops",
+            Self::Volume(_) => "snapshot",
+            Self::StateStore => "kops",
         }
     }
 }
@@ -224,12 +216,9 @@ impl Backups {
     /// same name. If the oldest backup of the week shows another cluster, each further one that is read halves the time in
     /// which the loss happened.
     pub fn doubt(&self, backup: &Backup) -> Doubt<'_> {
-        let Some(own) = self.kubernetes_id(backup) else {
+        let Some(own) = self.unaccepted_id(backup) else {
             return Doubt::No;
         };
-        if self.accepted.contains(own) {
-            return Doubt::No;
-        }
         // If a backup was read and its cluster is still unknown, it doesn't help.
         let helps = |older: &&Backup| {
             let is_unread = !older.is_pending && !self.known.contains_key(&older.id);
@@ -262,12 +251,9 @@ impl Backups {
     /// Whether a good backup of the 7 days before belongs to another Kubernetes cluster, and none older than that one
     /// belongs to its own. After a restore, this isn't the case.
     pub fn is_doubtful(&self, backup: &Backup) -> bool {
-        let Some(own) = self.kubernetes_id(backup) else {
+        let Some(own) = self.unaccepted_id(backup) else {
             return false;
         };
-        if self.accepted.contains(own) {
-            return false;
-        }
         let older = self.all.iter().filter(|older| older.at < backup.at);
         let ids = older.filter_map(|older| Some((older.at, self.kubernetes_id(older)?)));
         let ids: Vec<_> = ids.collect();
@@ -281,6 +267,11 @@ impl Backups {
     /// The Kubernetes cluster that a backup belongs to, if it is known.
     pub fn kubernetes_id(&self, backup: &Backup) -> Option<&str> {
         self.facts(backup)?.kubernetes_id.as_deref()
+    }
+
+    fn unaccepted_id(&self, backup: &Backup) -> Option<&str> {
+        let id = self.kubernetes_id(backup);
+        id.filter(|id| !self.accepted.contains(*id))
     }
 
     /// Lists the unusable backups that are newer than `than`, and says why they are unusable. `None` if there are none.
@@ -338,7 +329,7 @@ mod tests {
                     _ => Some(facts(0)),
                 };
                 known.extend(verdict.map(|verdict| (id.clone(), verdict)));
-                let source = Source::StateStore(source.to_string());
+                let source = Source::Volume(source.to_string().into());
                 let is_pending = backup == 'p';
                 all.push(Backup {
                     id,

@@ -32,10 +32,8 @@ pub struct Volume {
     pub zone: String,
     /// Type and performance.
     pub kind: VolumeKind,
-    /// Whether it is encrypted.
-    pub encrypted: bool,
-    /// The KMS key that it is encrypted with.
-    pub kms_key_id: Option<String>,
+    /// `None` if it isn't encrypted.
+    pub encryption: Option<Encryption>,
     /// The instance that it is attached to.
     pub attachment: Option<Attachment>,
     /// All its tags.
@@ -53,6 +51,13 @@ pub struct VolumeKind {
     pub iops: Option<i32>,
     /// Provisioned throughput in MiB/s, if the type has it.
     pub throughput: Option<i32>,
+}
+
+/// The encryption of a volume or snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Encryption {
+    /// The ARN of the KMS key. `None` for the account's default key.
+    pub kms_key_arn: Option<String>,
 }
 
 /// The attachment of a volume to an instance.
@@ -92,10 +97,8 @@ pub struct Snapshot {
     pub started: Timestamp,
     /// The size of the volume in GiB.
     pub size_gib: i32,
-    /// Whether it is encrypted.
-    pub encrypted: bool,
-    /// The KMS key that it is encrypted with.
-    pub kms_key_id: Option<String>,
+    /// `None` if it isn't encrypted.
+    pub encryption: Option<Encryption>,
     /// All its tags. Snapshots of one volume usually share them.
     pub tags: Arc<Tags>,
 }
@@ -115,12 +118,8 @@ pub enum SnapshotState {
 
 impl Snapshot {
     /// Whether a restore can use it, now or once it is completed.
-    pub fn is_good(&self) -> bool {
-        !self.is_copy()
-            && matches!(
-                self.state,
-                SnapshotState::Pending | SnapshotState::Completed
-            )
+    pub fn is_usable(&self) -> bool {
+        !self.is_copy() && [SnapshotState::Pending, SnapshotState::Completed].contains(&self.state)
     }
 
     /// The name of the DLM schedule that took it.
@@ -143,7 +142,7 @@ pub struct Cluster<'a> {
     /// The volumes with the tags of each member. There should be one for each. If the tags of a volume are malformed or
     /// contradict each other, its `Name` decides.
     pub volumes: BTreeMap<MemberKey, Vec<&'a Volume>>,
-    /// Each member's good snapshots, newest first.
+    /// Each member's usable snapshots, newest first.
     pub snapshots: BTreeMap<MemberKey, Vec<&'a Snapshot>>,
     /// The members of each etcd cluster, from the tags of its volumes. If it has no volumes, they are from the tags of
     /// its newest snapshot.
@@ -172,7 +171,7 @@ pub fn clusters<'a>(
         cluster.volumes.entry(key).or_default().push(volume);
     }
     for snapshot in snapshots {
-        if snapshot.is_good()
+        if snapshot.is_usable()
             && let Some(Ok(membership)) = Membership::of(&snapshot.tags)
         {
             let cluster = clusters.entry(membership.cluster).or_default();
@@ -194,11 +193,15 @@ pub fn has_etcd_tag(tags: &Tags) -> bool {
     tags.keys().any(|key| key.starts_with(ETCD))
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
+    /// The latest snapshot of each member.
+    pub fn latest_snapshots(&self) -> impl Iterator<Item = &'a Snapshot> {
+        self.snapshots.values().map(|snapshots| snapshots[0])
+    }
+
     /// Adds the members of etcd clusters without volumes, from the tags of their newest snapshot.
     fn add_members_without_volumes(&mut self) {
-        let snapshots = self.snapshots.values();
-        let mut latest: Vec<&Snapshot> = snapshots.map(|snapshots| snapshots[0]).collect();
+        let mut latest: Vec<&Snapshot> = self.latest_snapshots().collect();
         latest.sort_by_key(|snapshot| Reverse(snapshot.started));
         for snapshot in latest {
             if let Some(Ok(membership)) = Membership::of(&snapshot.tags) {
@@ -209,32 +212,19 @@ impl Cluster<'_> {
         }
     }
 
-    /// The etcd clusters that have a volume.
-    pub fn etcd_clusters_with_volumes(&self) -> BTreeSet<EtcdClusterName> {
-        let volumes = self.volumes.keys();
-        volumes.map(|key| key.etcd_cluster.clone()).collect()
-    }
-
     /// The etcd clusters that exist: `main` and `events`, and others with a volume or with a snapshot at most 48 hours
     /// older than the newest.
     pub fn etcd_clusters(&self) -> BTreeSet<EtcdClusterName> {
-        let latest = self.snapshots.iter();
-        let latest = latest.map(|(key, snapshots)| (key, snapshots[0].started));
-        let newest = latest.clone().map(|(_, started)| started).max();
-        let newest = newest.unwrap_or_default();
-        let recent =
-            latest.filter(|(_, started)| newest.duration_since(*started) <= SNAPSHOT_LAG_MAX);
-        let mut etcd_clusters = self.etcd_clusters_with_volumes();
-        etcd_clusters.extend(recent.map(|(key, _)| key.etcd_cluster.clone()));
-        etcd_clusters.extend(ALWAYS.map(EtcdClusterName::from));
-        etcd_clusters
-    }
-
-    /// All members of these etcd clusters, with or without a volume.
-    pub fn members_of(&self, etcd_clusters: &BTreeSet<EtcdClusterName>) -> Vec<MemberKey> {
-        let members = etcd_clusters
+        let newest = self
+            .latest_snapshots()
+            .map(|snapshot| snapshot.started)
+            .max();
+        let recent = self
+            .snapshots
             .iter()
-            .filter_map(|name| self.members.get(name));
-        members.flatten().cloned().collect()
+            .filter(|(_, snapshots)| Some(snapshots[0].started + SNAPSHOT_LAG_MAX) >= newest);
+        let keys = self.volumes.keys().chain(recent.map(|(key, _)| key));
+        let names = keys.map(|key| key.etcd_cluster.clone());
+        names.chain(ALWAYS.map(EtcdClusterName::from)).collect()
     }
 }

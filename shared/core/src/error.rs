@@ -80,6 +80,14 @@ impl Error {
         }
     }
 
+    /// Adds lines that say what to do, unless the error may end by itself.
+    pub fn with_advice(mut self, advice: &str) -> Self {
+        if !self.is_transient {
+            self.message += &format!("\n{advice}");
+        }
+        self
+    }
+
     /// The name that Lambda returns as `errorType`.
     pub fn name(&self) -> &'static str {
         self.kind.into()
@@ -154,21 +162,21 @@ pub fn read_event<Event: DeserializeOwned>(event: &serde_json::Value) -> Result<
     // A script that failed to find a value may send null. To take that for a field left out could restore a cluster.
     let mut fields = event.as_object().into_iter().flatten();
     if let Some((field, _)) = fields.find(|(_, value)| value.is_null()) {
-        let message = format!("{field}: expected a value, not null. You can leave the field out");
-        return Err(Error::new(ErrorKind::InvalidEvent, message));
+        bail!(
+            InvalidEvent,
+            "{field}: expected a value, not null. You can leave the field out"
+        );
     }
-    serde_path_to_error::deserialize(event).map_err(|error| {
-        Error::new(
-            ErrorKind::InvalidEvent,
-            match error.path().to_string().as_str() {
-                "." => error.inner().to_string(),
-                // The parser's own message doesn't show the expected format.
-                field @ ("at" | "now") => {
-                    format!("{field}: expected a time like 2026-11-22T06:04:11Z")
-                }
-                field => format!("{field}: {}", error.inner()),
-            },
-        )
+    serde_path_to_error::deserialize(event).or_else(|error| {
+        match error.path().to_string().as_str() {
+            "." => bail!(InvalidEvent, "{}", error.inner()),
+            // The parser's own message doesn't show the expected format.
+            field @ ("at" | "now") => bail!(
+                InvalidEvent,
+                "{field}: expected a time like 2026-11-22T06:04:11Z"
+            ),
+            field => bail!(InvalidEvent, "{field}: {}", error.inner()),
+        }
     })
 }
 

@@ -25,14 +25,8 @@ macro_rules! string_id {
             }
         }
 
-        impl From<String> for $name {
-            fn from(id: String) -> Self {
-                Self(id.into())
-            }
-        }
-
-        impl From<&str> for $name {
-            fn from(id: &str) -> Self {
+        impl<T: Into<SmolStr>> From<T> for $name {
+            fn from(id: T) -> Self {
                 Self(id.into())
             }
         }

@@ -27,6 +27,13 @@ pub enum Action {
     Backup,
 }
 
+impl Action {
+    /// The command that does this without any option.
+    pub fn command(self, cluster: &ClusterName) -> String {
+        Event::new(self, cluster).command()
+    }
+}
+
 /// An event, as a person writes it. Its fields are documented in docs/reference.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

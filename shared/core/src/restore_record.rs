@@ -10,8 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::backup::Backup;
-use crate::cluster::{Volume, VolumeKind};
+use crate::backup::{Backup, Facts};
+use crate::cluster::{Encryption, Volume, VolumeKind};
 use crate::error::{Error, ErrorKind};
 use crate::ids::{ClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
 use crate::restore_event::{Action, Event};
@@ -63,18 +63,18 @@ impl Record {
         self.restores.last()
     }
 
-    /// The latest restore that has changed something, if it was never done.
+    /// The latest restore that has got as far as its plan, if it was never done.
     pub fn incomplete(&self) -> Option<&Restore> {
-        let mut newest_first = self.restores.iter().rev();
-        let latest = newest_first.find(|restore| restore.stage() != Stage::Reading);
-        latest.filter(|latest| latest.stage() != Stage::Done)
+        let mut restores = self.restores.iter();
+        let latest = restores.rfind(|restore| !restore.members.is_empty());
+        latest.filter(|latest| latest.stage != Stage::Done)
     }
 
     /// The ids of the Kubernetes clusters that its restores have brought back.
     pub fn restored_clusters(&self) -> BTreeSet<String> {
         let restores = self.restores.iter();
-        let done = restores.filter(|restore| restore.stage() == Stage::Done);
-        done.filter_map(|restore| restore.backup.as_ref()?.kubernetes_id.clone())
+        let done = restores.filter(|restore| restore.stage == Stage::Done);
+        done.filter_map(|restore| restore.facts.as_ref()?.kubernetes_id.clone())
             .collect()
     }
 
@@ -83,20 +83,28 @@ impl Record {
         self.locked_until.is_some_and(|until| now < until)
     }
 
-    /// Adds a restore or a plan, which replaces an unfinished one. A check replaces the one before.
+    /// Adds a restore or a plan, which replaces an unfinished one. Earlier checks, and what has found no backup, are dropped.
     pub fn add(&mut self, restore: Restore, now: Timestamp) {
         if let Some(latest) = self.restores.last_mut() {
-            if self.purpose == Purpose::Check || latest.stage() == Stage::Reading {
-                self.restores.pop();
-            } else if latest.is_unfinished() {
+            if latest.is_unfinished() {
                 latest.begin(Stage::Replaced, now);
+            } else if self.purpose == Purpose::Check || latest.stage == Stage::Reading {
+                self.restores.pop();
             }
         }
         // Without these, the record stays smaller than DynamoDB's limit of 400 KB. The new restore may need the latest ones.
-        for older in self.restores.iter_mut().rev().skip(1) {
+        let planned = self
+            .restores
+            .iter_mut()
+            .filter(|older| !older.members.is_empty());
+        for older in planned.rev().skip(1) {
             older.repairs.clear();
-            for member in older.members.values_mut() {
-                member.creation = None;
+            for new in older
+                .members
+                .values_mut()
+                .flat_map(|member| &mut member.new)
+            {
+                new.tags.clear();
             }
         }
         self.restores.push(restore);
@@ -129,16 +137,26 @@ pub struct Restore {
     pub id: RestoreId,
     /// The event that asked for it. For a plan, this is the event that would restore the same without the plan.
     pub event: Event,
-    /// Its stages so far, each with the time at which it began. The last one is the current stage.
-    pub stages: Vec<(Stage, Timestamp)>,
+    /// When it was begun or planned.
+    pub started_at: Timestamp,
+    /// How far it is.
+    pub stage: Stage,
+    /// When the stage began.
+    pub stage_began_at: Timestamp,
+    /// Whether it has ever begun to replace the masters.
+    pub has_touched_cluster: bool,
     /// What a person must do before it can go on.
     pub problem: Option<Error>,
     /// A temporary error of AWS, and since when it lasts.
     pub failing: Option<(Timestamp, String)>,
     /// Whether people were told that it is overdue.
     pub is_delay_announced: bool,
-    /// The backup. `None` until it is chosen.
-    pub backup: Option<ChosenBackup>,
+    /// The backup. `None` until it is chosen. If volumes are copied, this is the newest of their snapshots.
+    pub backup: Option<Backup>,
+    /// What is in the backup. `None` if volumes are copied.
+    pub facts: Option<Facts>,
+    /// If volumes are copied: the snapshot of each member.
+    pub copies: BTreeMap<MemberKey, SnapshotId>,
     /// The new revision of etcd, and the ids of its members. It is the time of the restore in microseconds since 1970, so
     /// that it is higher than that of any earlier restore.
     pub revision: u64,
@@ -164,11 +182,16 @@ impl Restore {
         Self {
             id: format!("r-{}", &Uuid::new_v4().simple().to_string()[..12]).into(),
             event,
-            stages: vec![(Stage::Reading, now)],
+            started_at: now,
+            stage: Stage::Reading,
+            stage_began_at: now,
+            has_touched_cluster: false,
             problem: None,
             failing: None,
             is_delay_announced: false,
             backup: None,
+            facts: None,
+            copies: BTreeMap::new(),
             revision: 0,
             etcd_version: String::new(),
             encryption: None,
@@ -185,18 +208,12 @@ impl Restore {
         Event::with_id(action, &self.event.cluster, &self.id).command()
     }
 
-    /// The current stage.
-    pub fn stage(&self) -> Stage {
-        self.stages
-            .last()
-            .map_or(Stage::Reading, |(stage, _)| *stage)
-    }
-
     /// Begins a stage, unless it is the current one.
     pub fn begin(&mut self, stage: Stage, now: Timestamp) {
-        if self.stage() != stage {
-            self.stages.push((stage, now));
+        if self.stage != stage {
+            (self.stage, self.stage_began_at) = (stage, now);
         }
+        self.has_touched_cluster |= stage == Stage::ReplacingMasters;
     }
 
     /// The temporary error of AWS, if it has lasted for 5 minutes.
@@ -205,36 +222,28 @@ impl Restore {
         failing.filter(|(since, _)| now.duration_since(*since) >= SignedDuration::from_mins(5))
     }
 
-    /// When it was begun or planned.
-    pub fn started_at(&self) -> Timestamp {
-        self.stages.first().map_or(Timestamp::MIN, |(_, at)| *at)
-    }
-
-    /// How long the current stage has lasted.
-    pub fn stage_lasts(&self, now: Timestamp) -> SignedDuration {
-        let began = self.stages.last().map_or(now, |(_, at)| *at);
-        now.duration_since(began)
-    }
-
     /// When it was done.
     pub fn finished_at(&self) -> Option<Timestamp> {
-        let last = self.stages.last();
-        last.filter(|(stage, _)| *stage == Stage::Done)
-            .map(|(_, at)| *at)
+        (self.stage == Stage::Done).then_some(self.stage_began_at)
     }
 
     /// Whether it goes on, or would if it had no problem. If no backup could be chosen, it is over.
     pub fn is_unfinished(&self) -> bool {
-        match self.stage() {
+        match self.stage {
             Stage::Reading => self.problem.is_none(),
             Stage::CreatingVolumes | Stage::ReplacingMasters | Stage::StartingEtcd => true,
             Stage::Planned | Stage::Done | Stage::Replaced => false,
         }
     }
 
+    /// Whether it goes on by itself.
+    pub fn is_running(&self) -> bool {
+        self.is_unfinished() && self.problem.is_none()
+    }
+
     /// Whether it is unfinished after 30 minutes. Most restores take 10.
     pub fn is_overdue(&self, now: Timestamp) -> bool {
-        self.is_unfinished() && now >= self.started_at() + SignedDuration::from_mins(30)
+        self.is_unfinished() && now >= self.started_at + SignedDuration::from_mins(30)
     }
 
     /// The volumes that members had before.
@@ -244,7 +253,13 @@ impl Restore {
 
     /// The volumes that it has created.
     pub fn new_volumes(&self) -> impl Iterator<Item = &VolumeId> {
-        self.members.values().flat_map(|member| &member.new)
+        self.members.values().filter_map(Replacement::new_id)
+    }
+
+    /// The volumes that it has created or will create, by member.
+    pub fn planned_volumes(&self) -> impl Iterator<Item = (&MemberKey, &NewVolume)> {
+        let members = self.members.iter();
+        members.filter_map(|(key, member)| Some((key, member.new.as_ref()?)))
     }
 
     /// Whether this is one of its old or new volumes.
@@ -282,24 +297,6 @@ pub enum Stage {
     Replaced,
 }
 
-/// The backup of a restore.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChosenBackup {
-    /// The backup. If volumes are copied, this is the newest of their snapshots.
-    pub backup: Backup,
-    /// What is in it. `None` if nobody has read it.
-    pub contents: Option<String>,
-    /// Identifies the Kubernetes cluster that it belongs to.
-    pub kubernetes_id: Option<String>,
-}
-
-/// The encryption of volumes and snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Encryption {
-    /// The ARN of the KMS key. `None` for the account's default key.
-    pub kms_key_arn: Option<String>,
-}
-
 /// The replacement of a member's volume by another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
@@ -307,17 +304,24 @@ pub struct Replacement {
     pub zone: String,
     /// The volume that the member had. There are several if this restore replaces an unfinished one.
     pub old: Vec<VolumeId>,
-    /// The volume that the member gets. `None` until it is created.
-    pub new: Option<VolumeId>,
-    /// The snapshot from which the new volume is created. `None` until it is written.
-    pub snapshot: Option<SnapshotId>,
-    /// How to create the new volume. `None` if the member gets none, or if the restore is over.
-    pub creation: Option<Creation>,
+    /// The volume that the member gets. `None` if it gets none.
+    pub new: Option<NewVolume>,
 }
 
-/// How to create a volume.
+impl Replacement {
+    /// The id of the new volume, if it exists.
+    pub fn new_id(&self) -> Option<&VolumeId> {
+        self.new.as_ref()?.id.as_ref()
+    }
+}
+
+/// A volume that a restore creates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Creation {
+pub struct NewVolume {
+    /// The snapshot from which it is created. `None` until that is written.
+    pub snapshot: Option<SnapshotId>,
+    /// `None` until it is created.
+    pub id: Option<VolumeId>,
     /// Size, type and performance.
     pub kind: VolumeKind,
     /// Its tags while the cluster uses it.

@@ -30,6 +30,8 @@ pub struct Folder {
     pub etcd_cluster: EtcdClusterName,
     /// `s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main`
     pub url: String,
+    /// The Region of its bucket.
+    pub region: String,
     /// The paths of the files in it.
     pub files: BTreeSet<String>,
     /// When etcd-manager created the etcd cluster: the time of [`CREATED`].
@@ -41,14 +43,23 @@ pub struct Folder {
 /// A reason why an etcd cluster may lose its data, or has no new backups in the state store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The etcd cluster.
-    pub etcd_cluster: EtcdClusterName,
     /// What is wrong.
     pub message: String,
     /// What to do. Commands are on lines of their own.
     pub next_step: String,
-    /// Whether etcd-manager would empty or overwrite the etcd cluster after a restore as well.
-    pub prevents_restore: bool,
+    /// What it means for the data in etcd.
+    pub risk: Risk,
+}
+
+/// The risk that etcd-manager empties or overwrites an etcd cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Risk {
+    /// There are only no new backups.
+    None,
+    /// It happens if another file is lost.
+    Possible,
+    /// It can happen at any time, also after a restore.
+    AnyTime,
 }
 
 impl Folder {
@@ -101,7 +112,11 @@ impl Folder {
             "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:\n{}",
             self.script(deletions)
         );
-        Some(self.problem(message, next_step, true))
+        Some(Problem {
+            message,
+            next_step,
+            risk: Risk::AnyTime,
+        })
     }
 
     fn file_missing(&self) -> Option<Problem> {
@@ -150,7 +165,16 @@ impl Folder {
             ),
         };
         // Without any file, the masters may use another state store.
-        Some(self.problem(message, next_step, !has_created && !is_empty))
+        let risk = if has_created || is_empty {
+            Risk::Possible
+        } else {
+            Risk::AnyTime
+        };
+        Some(Problem {
+            message,
+            next_step,
+            risk,
+        })
     }
 
     /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
@@ -198,7 +222,11 @@ impl Folder {
             "Remove the rule, or limit it to another prefix. This shows the rules:\naws s3api \
              get-bucket-lifecycle-configuration --bucket {bucket}"
         );
-        Some(self.problem(message, next_step, false))
+        Some(Problem {
+            message,
+            next_step,
+            risk: Risk::Possible,
+        })
     }
 
     /// A missing control file explains missing backups.
@@ -221,7 +249,11 @@ impl Folder {
              k8s-app=etcd-manager-{} | grep backup",
             self.etcd_cluster
         );
-        Some(self.problem(message, next_step, false))
+        Some(Problem {
+            message,
+            next_step,
+            risk: Risk::None,
+        })
     }
 
     /// Deletes the commands that etcd-manager hasn't carried out yet. Only `etcd-manager-ctl restore-backup` writes any.
@@ -240,15 +272,6 @@ impl Folder {
     /// `main of k8s.mycompany.tld`
     fn name(&self) -> String {
         format!("{} of {}", self.etcd_cluster, self.cluster)
-    }
-
-    fn problem(&self, message: String, next_step: String, prevents_restore: bool) -> Problem {
-        Problem {
-            etcd_cluster: self.etcd_cluster.clone(),
-            message,
-            next_step,
-            prevents_restore,
-        }
     }
 }
 
@@ -275,6 +298,7 @@ mod tests {
         ];
         Folder {
             created: None,
+            region: "eu-west-2".to_owned(),
             cluster: "k8s.mycompany.tld".into(),
             etcd_cluster: "main".into(),
             url: "s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main".to_owned(),
@@ -289,7 +313,7 @@ mod tests {
         change(&mut folder);
         let problems = folder.problems(NOW.parse().unwrap());
         let texts = problems.iter().map(|problem| {
-            let effect = if problem.prevents_restore {
+            let effect = if problem.risk == Risk::AnyTime {
                 "prevents a restore"
             } else {
                 "warning"

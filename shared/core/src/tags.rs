@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use itertools::Itertools;
+
 use crate::ids::{ClusterName, EtcdClusterName, MemberKey};
 
 /// The tags of an AWS resource.
@@ -96,22 +98,14 @@ pub(crate) fn parse_members(value: &str) -> Option<(&str, Vec<&str>)> {
 
 /// The cluster that a resource belongs to. `None` if no tag names one, or if the tags disagree.
 pub fn cluster_of(tags: &Tags) -> Option<ClusterName> {
-    named_cluster(tags).filter(ClusterName::is_valid)
-}
-
-fn named_cluster(tags: &Tags) -> Option<ClusterName> {
     let mut owners = tags
         .iter()
         .filter(|(_, value)| *value == "owned")
         .filter_map(|(key, _)| key.strip_prefix(CLUSTER_OWNED))
+        .chain(tags.get(CLUSTER).map(String::as_str))
         .filter(|name| !name.is_empty());
-    match tags.get(CLUSTER).map(String::as_str) {
-        Some(name) if !name.is_empty() => owners.all(|owner| owner == name).then(|| name.into()),
-        _ => match (owners.next(), owners.next()) {
-            (Some(owner), None) => Some(owner.into()),
-            _ => None,
-        },
-    }
+    let name = ClusterName::from(owners.all_equal_value().ok()?);
+    name.is_valid().then_some(name)
 }
 
 /// The member that a volume belongs to. If its tags contradict each other, its `Name` decides.

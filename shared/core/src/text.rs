@@ -1,8 +1,12 @@
-//! Lists in messages.
+//! Parts of messages.
 
 use std::fmt::Display;
 
 use itertools::Itertools;
+
+/// These commands create blank volumes in the place of missing ones, or move tags back to old volumes.
+pub const NO_KOPS: &str =
+    "nobody may run kops update cluster, kops reconcile cluster or terraform apply";
 
 /// Separates items by commas.
 pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {

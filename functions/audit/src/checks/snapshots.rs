@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_aws::dlm::{ENABLED, our_schedule};
+use etcd_backup_aws::dlm::{ENABLED, our_schedule, pairs};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume};
 use etcd_backup_core::corrections::create_tags;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore_event::{Action, Event as RestoreEvent};
+use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{CLUSTER, ETCD, Tags, owner};
 use etcd_backup_core::text::short_list;
+use itertools::Itertools;
 use jiff::SignedDuration;
 
 use super::{APPLY, described, other_policy};
-use crate::account::{ClusterBackups, Context, has_wrong_tags, runs_with_snapshot};
+use crate::account::{Context, has_wrong_tags, runs_with_snapshot};
+use crate::cluster::ClusterBackups;
 use crate::finding::{Finding, Kind, Severity};
 
 /// Without a snapshot for this long, a change of the DLM policy is no excuse.
@@ -85,7 +87,7 @@ fn take_snapshots(context: &Context, cluster: &ClusterBackups) -> String {
     };
     format!(
         "Take snapshots of {name} now:\n{}\n{cause}",
-        RestoreEvent::new(Action::Backup, name).command()
+        Action::Backup.command(name)
     )
 }
 
@@ -201,24 +203,15 @@ fn tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> String {
     let mut schedules =
         schedules.filter_map(|schedule| our_schedule(policy?.details.schedules(), schedule.name));
     let is_policy_wrong = schedules.any(|schedule| {
-        let added = schedule.tags_to_add();
-        let adds = |tag: &(String, String)| {
-            added
-                .iter()
-                .any(|added| added.key() == Some(&tag.0) && added.value() == Some(&tag.1))
-        };
-        schedule.copy_tags() != Some(true) || !context.settings.tags_to_add.iter().all(adds)
+        let (added, wanted) = (pairs(schedule.tags_to_add()), &context.settings.tags_to_add);
+        schedule.copy_tags() != Some(true) || !wanted.iter().all(|tag| added.contains(tag))
     });
-    let mut by_tags: BTreeMap<&Tags, Vec<&str>> = BTreeMap::new();
-    for (_, snapshot, missing) in found {
-        by_tags
-            .entry(missing)
-            .or_default()
-            .push(snapshot.id.as_str());
-    }
-    let commands = by_tags.iter();
-    let commands = commands.map(|(tags, ids)| create_tags(context.region, &ids.join(" "), tags));
-    let commands = commands.collect::<Vec<_>>().join("\n");
+    let ids = found
+        .iter()
+        .map(|(_, snapshot, tags)| (tags, snapshot.id.as_str()));
+    let by_tags = ids.into_group_map().into_iter().sorted();
+    let mut commands = by_tags.map(|(tags, ids)| create_tags(context.region, &ids.join(" "), tags));
+    let commands = commands.join("\n");
     if is_policy_wrong {
         return format!(
             "The DLM policy doesn't add these tags. Correct it first:\n{APPLY}\nThen tag the snapshots:\n{commands}"

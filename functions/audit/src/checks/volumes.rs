@@ -8,12 +8,15 @@ use etcd_backup_core::corrections::{
     WrongTags, create_tags, keep_volume, remove_from_cluster, wrong_tags,
 };
 use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
-use etcd_backup_core::restore_event::{Action, Event as RestoreEvent};
+use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{Tags, owner};
+use etcd_backup_core::text::NO_KOPS;
+use itertools::Itertools;
 
-use super::{NO_KOPS, described};
-use crate::account::{ClusterBackups, Context, Loss};
+use super::described;
+use crate::account::Context;
+use crate::cluster::{ClusterBackups, Loss};
 use crate::finding::{Finding, Kind};
 
 pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
@@ -29,45 +32,42 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
     let finding =
         |message: String| Finding::new(Kind::VolumeMissing, message, &next_step).of_cluster(name);
     if losses.is_empty() {
-        let emptied = emptied(context, cluster).map(&finding);
-        return emptied
-            .map(|finding| finding.of_etcd_cluster(&MAIN.into()))
-            .into_iter()
-            .collect();
+        let emptied = emptied(context, cluster).map(finding);
+        return Vec::from_iter(emptied.map(|finding| finding.of_etcd_cluster(&MAIN.into())));
     }
     if etcd.volumes.is_empty() {
-        let latest = cluster.backups().map(|backup| backup.at).max();
-        let message = latest.map_or_else(
-            || format!("{name} has no etcd volumes any more, and no backup."),
-            |at| {
-                format!(
-                    "{name} has no etcd volumes any more. It has {} backups, the latest from {}.",
-                    cluster.backups().count(),
-                    utc(at)
-                )
-            },
-        );
-        return vec![finding(message)];
+        let backups = cluster.backups();
+        let rest = match backups.iter().map(|backup| backup.at).max() {
+            Some(at) => format!(
+                ". It has {} backups, the latest from {}",
+                backups.len(),
+                utc(at)
+            ),
+            None => ", and no backup".to_owned(),
+        };
+        return vec![finding(format!(
+            "{name} has no etcd volumes any more{rest}."
+        ))];
     }
     let mut findings = Vec::new();
-    let with_volumes = etcd.etcd_clusters_with_volumes();
-    for loss in &losses {
-        if !with_volumes.contains(&loss.etcd_cluster) {
-            let message = format!(
-                "The etcd cluster {} of {name} has no volumes.",
-                loss.etcd_cluster
-            );
-            findings.push(finding(message).of_etcd_cluster(&loss.etcd_cluster));
+    for Loss {
+        etcd_cluster,
+        members,
+        ..
+    } in &losses
+    {
+        if !etcd
+            .volumes
+            .keys()
+            .any(|key| key.etcd_cluster == *etcd_cluster)
+        {
+            let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
+            findings.push(finding(message).of_etcd_cluster(etcd_cluster));
             continue;
         }
-        for key in &loss.members {
-            let message = match etcd.volumes.get(key) {
-                Some(failed) => {
-                    format!(
-                        "{}, the volume of {key} of {name}, has failed.",
-                        failed[0].id
-                    )
-                }
+        for key in members {
+            let message = match etcd.volumes.get(key).map(|failed| &failed[0].id) {
+                Some(id) => format!("{id}, the volume of {key} of {name}, has failed."),
                 None => format!("{key} of {name} has no volume."),
             };
             findings.push(finding(message).of_member(key));
@@ -83,7 +83,7 @@ fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
     let snapshots = etcd.snapshots.keys().filter(of_main);
     let snapshots: Vec<_> = snapshots.flat_map(|key| &etcd.snapshots[key]).collect();
     let verdicts = snapshots.iter().filter_map(|snapshot| {
-        let verdict = cluster.known?.get(&snapshot.id.as_str().into())?;
+        let verdict = cluster.verdict(snapshot.id.as_str())?;
         Some((&snapshot.volume_id, verdict))
     });
     let (good, damaged): (Vec<_>, Vec<_>) =
@@ -122,7 +122,7 @@ fn restore(cluster: &ClusterBackups) -> String {
     format!(
         "Restore the cluster{unless}. Until that is done, {NO_KOPS}, because they would create blank volumes. First see what a \
          restore would do:\n{}",
-        RestoreEvent::new(Action::Plan, name).command()
+        Action::Plan.command(name)
     )
 }
 
@@ -158,7 +158,7 @@ fn create_blank_volumes(context: &Context, cluster: &ClusterBackups, losses: &[L
     }
     steps += &format!(
         "If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:\n{}",
-        RestoreEvent::new(Action::Plan, name).command()
+        Action::Plan.command(name)
     );
     steps
 }
@@ -183,21 +183,17 @@ pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Fin
         if volumes.len() == 1 {
             continue;
         }
-        let described = volumes.iter().map(|volume| {
-            let attached = match &volume.attachment {
-                Some(attachment) => format!("attached to {}", attachment.instance),
-                None => "not attached".to_owned(),
-            };
-            format!(
-                "{} ({attached}, created {})",
-                volume.id,
-                utc(volume.created)
-            )
+        let mut described = volumes.iter().map(|volume| {
+            let (id, created) = (&volume.id, utc(volume.created));
+            match &volume.attachment {
+                Some(to) => format!("{id} (attached to {}, created {created})", to.instance),
+                None => format!("{id} (not attached, created {created})"),
+            }
         });
         let message = format!(
             "{key} of {} has several volumes: {}. Its master may attach any of them.",
             cluster.name,
-            described.collect::<Vec<_>>().join(", ")
+            described.join(", ")
         );
         let mut next_step = format!(
             "Keep the volume of {key} with the right data, which is usually the attached one. If you keep another one, \
@@ -208,10 +204,9 @@ pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Fin
             .filter(|volume| volume.state != VolumeState::Error)
         {
             let others = volumes.iter().filter(|volume| volume.id != kept.id);
-            let commands =
+            let mut commands =
                 others.map(|volume| remove_from_cluster(context.region, volume, context.settings));
-            let commands = commands.collect::<Vec<_>>().join(" && ");
-            next_step += &format!("\nTo keep {}:\n{commands}", kept.id);
+            next_step += &format!("\nTo keep {}:\n{}", kept.id, commands.join(" && "));
         }
         let finding = Finding::new(Kind::VolumeDuplicated, message, next_step);
         findings.push(finding.of_cluster(&cluster.name).of_member(key));
@@ -224,11 +219,11 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
         return None;
     }
     let targets = &context.settings.target_tags;
-    let names = targets.iter().map(|(key, value)| format!("{key}={value}"));
+    let mut names = targets.iter().map(|(key, value)| format!("{key}={value}"));
     let message = format!(
         "DLM takes no snapshots of {}, because it lacks the tag {}.",
         described(volume),
-        names.collect::<Vec<_>>().join(" or ")
+        names.join(" or ")
     );
     // kops removes tags that it doesn't write itself.
     let others = tags_of_others(context, volume);
@@ -238,11 +233,8 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
     };
     let next_step = match context.settings.neutral_target_tags().find(is_usual) {
         Some(tag) => {
-            let tags = [tag.clone()].into();
-            format!(
-                "Correct the volume's tags:\n{}",
-                create_tags(context.region, volume.id.as_str(), &tags)
-            )
+            let command = create_tags(context.region, volume.id.as_str(), &[tag.clone()].into());
+            format!("Correct the volume's tags:\n{command}")
         }
         None => {
             "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".to_owned()
