@@ -137,10 +137,14 @@ Resources:
           Statement:
             # An existing role may have a path.
             - Effect: Allow
-              Action: [iam:GetRole, iam:UpdateAssumeRolePolicy, iam:ListAttachedRolePolicies]
+              Action: [iam:GetRole, iam:UpdateAssumeRolePolicy, iam:ListAttachedRolePolicies, iam:TagRole]
               Resource:
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${RoleName}
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/*/${RoleName}
+            # The function reads the tags of its own role, whose name CloudFormation makes up.
+            - Effect: Allow
+              Action: iam:ListRoleTags
+              Resource: !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/*
             - Effect: Allow
               Action: [iam:CreateRole, iam:PutRolePermissionsBoundary]
               Resource:
@@ -331,7 +335,8 @@ Resources:
                   - kms:ReEncryptTo
                 Resource: !Ref KmsKeyArns
                 Condition:
-                  StringEquals: {kms:ViaService: !Sub 'ec2.${AWS::Region}.${AWS::URLSuffix}'}
+                  StringEquals:
+                    kms:ViaService: [!Sub 'ec2.${AWS::Region}.${AWS::URLSuffix}', !Sub 'ebs.${AWS::Region}.${AWS::URLSuffix}']
                   BoolIfExists: {kms:GrantIsForAWSResource: 'true'}
               - !Ref AWS::NoValue
 
@@ -387,7 +392,10 @@ Resources:
               Resource: !Ref KmsKeyArns
               Condition:
                 StringLike:
-                  kms:ViaService: [!Sub 'ec2.${AWS::Region}.${AWS::URLSuffix}', !Sub 's3.*.${AWS::URLSuffix}']
+                  kms:ViaService:
+                    - !Sub ec2.${AWS::Region}.${AWS::URLSuffix}
+                    - !Sub ebs.${AWS::Region}.${AWS::URLSuffix}
+                    - !Sub s3.*.${AWS::URLSuffix}
             - !Ref AWS::NoValue
           - Effect: Allow
             Action: [dynamodb:GetItem, dynamodb:UpdateItem]

@@ -73,6 +73,16 @@ def test_converge_waits_until_dlm_can_assume_a_new_role(aws):
     assert 110 < (aws.now - began).total_seconds() < 130
 
 
+def test_the_role_gets_the_tags_of_the_function_if_the_organization_demands_tags(aws):
+    iam, owner = aws.boto("iam"), [{"Key": "owner", "Value": "platform"}]
+    aws.demanded_role_tags = {"owner"}
+    with pytest.raises(FunctionError, match="service control policy"):
+        aws.invoke("converge", {})
+    iam.create_role(RoleName="converge-role", AssumeRolePolicyDocument="{}", Tags=owner)
+    assert aws.invoke("converge", {})["policy_id"]
+    assert iam.list_role_tags(RoleName="dlm-lifecycle-role")["Tags"] == owner
+
+
 def test_a_role_that_dlm_can_never_assume_is_an_error(aws):
     aws.role_assumable_after_seconds = 1_000_000
     with pytest.raises(FunctionError, match="cannot be assumed by DLM. .*request ID") as error:

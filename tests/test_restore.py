@@ -419,6 +419,17 @@ def test_a_backup_that_was_good_is_passed_over_if_it_cannot_be_read_any_more(aws
     assert "AccessDeniedException" in problem
 
 
+def test_what_was_read_once_is_not_read_again(aws):
+    cluster = aws.cluster()
+    cluster.back_up()
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert {"GetSnapshotBlock", "GetObject"} <= {*operations(aws)}
+    aws.calls.clear()
+    assert "namespaces" in plan(aws, cluster)["backup"]["contents"]
+    assert not [call for call in aws.calls if call.service == "ebs" or call.parameters.get("Key", "") and "backup.gz" in call.parameters["Key"]]
+
+
 def test_a_backup_of_kops_that_is_cut_off_is_damaged(aws):
     cluster = aws.cluster(masters=1)
     store = aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
@@ -869,6 +880,20 @@ def test_a_new_plan_replaces_an_unfinished_restore(aws, operation):
         first = running.result()["restore_id"]
     status = aws.invoke("restore", {"cluster": cluster.name, "action": "status", "restore_id": first})
     assert status["stage"] == "replaced"
+
+
+def test_a_restore_or_a_plan_that_still_reads_is_replaced(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    throttling = aws.fail("ebs", "GetSnapshotBlock", count=9999, code="RequestThrottledException")
+    slow = [aws.invoke("restore", {"cluster": cluster.name}), plan(aws, cluster, at="2026-11-22T09:00:00Z")]
+    throttling.count = 0
+    assert aws.restore({"cluster": cluster.name, "restore_id": plan(aws, cluster)["restore_id"]})["stage"] == "done"
+    for answer in slow:
+        event = {"cluster": cluster.name, "restore_id": answer["restore_id"]}
+        assert (answer["stage"], aws.invoke("restore", {**event, "action": "status"})["stage"]) == ("reading", "replaced")
+    with pytest.raises(FunctionError, match="replaced by another one"):
+        aws.invoke("restore", event)
 
 
 def test_members_and_encryption_are_known_while_no_volume_has_their_tags(aws):

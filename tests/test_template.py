@@ -160,12 +160,13 @@ class DeployedFunction:
     def check_permissions(self) -> None:
         """Checks that the function had all permissions that it needed, and that it needed all that it has."""
         assert self._permissions.denied == []
-        # EC2 uses KMS keys on behalf of the functions, which isn't emulated.
-        assert [action for _, action in self._permissions.unused() if not action.startswith("kms:")] == []
+        assert self._permissions.unused() == []
 
 
 def test_functions_need_exactly_their_permissions(aws, functions):
     converge, schedule = functions["converge"], {"source": "aws.scheduler"}
+    aws.boto("iam").create_role(RoleName="converge-role", AssumeRolePolicyDocument="{}", Tags=[{"Key": "owner", "Value": "platform"}])
+    aws.demanded_role_tags = {"owner"}
     policy_id = converge.invoke(schedule)["policy_id"]
     break_everything(aws, converge.settings["ROLE_NAME"], policy_id)
     assert converge.invoke(schedule)["outcome"] == "changed"
@@ -175,7 +176,6 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     cluster = aws.kops_fleet(next(fleet for fleet in kops_fleets() if "k8s.io/role/apiserver" in json.dumps(fleet)))
     cluster.write_control_files(STATE_STORE)
     cluster.back_up()
-    assert functions["undelete"].invoke({"cluster": cluster.name, "namespace": "shop"})["objects"]
     with pytest.raises(FunctionError, match="no etcd volume"):
         functions["undelete"].invoke({"cluster": "typo", "namespace": "shop"})
     assert functions["restore"].invoke({"cluster": cluster.name, "action": "backup"})["backups"]
@@ -183,6 +183,8 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     [key] = [key["KeyId"] for key in aws.boto("kms").list_keys()["Keys"]]
     event = {"cluster": cluster.name, "kms_key_id": key}
     assert aws.restore(event, settings=functions["restore"].settings)["stage"] == "done"
+    cluster.back_up()  # only a customer's key can read these snapshots
+    assert functions["undelete"].invoke({"cluster": cluster.name, "namespace": "shop"})["objects"]
     aws.boto("kms").list_aliases()  # moto creates the keys of AWS now
     assert functions["restore"].invoke({**event, "action": "plan", "kms_key_id": "alias/aws/ebs"})["stage"] == "planned"
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy_id, State="DISABLED")

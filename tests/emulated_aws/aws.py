@@ -97,6 +97,7 @@ class EmulatedAws:
         self.zones_without_capacity: set[str] = set()
         self.refuses_initialization_rate = False
         self.role_assumable_after_seconds = 10.0
+        self.demanded_role_tags: set[str] = set()
         self.page_size = 1000
         # The EBS direct APIs: blocks in a page, KMS keys that can't be used, and functions that damage the next blocks.
         self.blocks_page_size = 10_000

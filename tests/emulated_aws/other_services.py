@@ -108,11 +108,20 @@ def read_item(aws: "EmulatedAws", call: Call) -> Answer:
 
 
 def create_role(aws: "EmulatedAws", call: Call) -> Answer:
-    """Checks that the permissions boundary exists."""
+    """Checks that the permissions boundary exists, and that a new role has the tags that the organization demands."""
+    tags = {tag["Key"] for tag in call.parameters.get("Tags", [])}
+    if call.operation == "CreateRole" and not aws.demanded_role_tags <= tags:
+        raise AwsError("AccessDenied", "iam:CreateRole is denied by a service control policy.", 403)
     boundary = call.parameters.get("PermissionsBoundary")
     if boundary and boundary not in iam_backends[aws.account]["aws"].managed_policies:
         raise AwsError("NoSuchEntity", f"Scope ARN: {boundary} does not exist or is not attachable.", 404)
     return answer_by_moto(call)
+
+
+def get_caller_identity(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
+    """Each function has a role that is named after it."""
+    name = aws.functions[call.access_key_id].name if call.access_key_id in aws.functions else "tests"
+    return {"Account": aws.account, "UserId": name, "Arn": f"arn:aws:sts::{aws.account}:assumed-role/{name}-role/{name}"}
 
 
 # IAM returns URL-encoded documents. Only GetPolicyVersion returns the document of a version.
@@ -129,6 +138,7 @@ OPERATIONS: dict[str, Any] = {
     "sns:GetTopicAttributes": get_topic,
     "dynamodb:PutItem": write_item,
     "dynamodb:GetItem": read_item,
+    "sts:GetCallerIdentity": get_caller_identity,
     "iam:CreateRole": create_role,
     "iam:PutRolePermissionsBoundary": create_role,
 }

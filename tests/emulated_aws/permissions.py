@@ -40,7 +40,7 @@ class Permissions:
 
     def check(self, aws: "EmulatedAws", call: Call) -> None:
         """Raises AwsError if the call needs anything that isn't allowed."""
-        needs = _needs(aws, call)
+        needs = _needs(aws, call) + _needs_of_keys(aws, call)
         applying = [
             [index for index, statement in enumerate(self.statements) if _applies(statement, need)] for need in needs
         ]
@@ -174,6 +174,8 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
             key = parameters["KeyId"]
             alias = {"kms:requestalias": [key]} if key.startswith("alias/") else {}
             return [Need(call.name, aws.boto("kms").describe_key(KeyId=key)["KeyMetadata"]["Arn"], alias)]
+        case "sts":
+            return []
         case "sns":
             return [Need(call.name, parameters["TopicArn"], {})]
         case "dynamodb":
@@ -182,6 +184,28 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
     if call.operation.startswith("Describe"):
         return [Need(call.name, "*", {})]
     raise NotImplementedError(f"permissions.py doesn't say what {call.name} needs")
+
+
+def _needs_of_keys(aws: "EmulatedAws", call: Call) -> list[Need]:
+    """EC2 and EBS use customer managed keys on behalf of the caller.
+
+    Source: EBS user guide, "Control access to EBS direct APIs using IAM" and "Requirements for Amazon EBS encryption".
+    """
+    parameters = call.parameters
+    snapshot = aws.ec2.snapshots.get(parameters.get("SnapshotId"))
+    match call.operation:
+        case "GetSnapshotBlock" | "PutSnapshotBlock":
+            actions = "Decrypt"
+        case "StartSnapshot":
+            actions = "CreateGrant DescribeKey Encrypt GenerateDataKey GenerateDataKeyWithoutPlaintext"
+        case "CreateVolume":
+            actions = "CreateGrant Decrypt DescribeKey GenerateDataKeyWithoutPlaintext ReEncryptFrom ReEncryptTo"
+        case _:
+            return []
+    key = parameters.get("KmsKeyArn") or (snapshot and snapshot.kms_key_id)
+    context = {"kms:viaservice": [f"ec2.{aws.region}.amazonaws.com"]}
+    grant = {"kms:grantisforawsresource": ["true"]}
+    return [Need(f"kms:{action}", key, context | (grant if action == "CreateGrant" else {})) for action in actions.split() if key]
 
 
 def _requested_tags(parameters: dict[str, Any]) -> Context:

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use aws_sdk_ec2::types;
 use aws_smithy_types::DateTime;
+use ec2_sdk::types;
 use etcd_backup_core::cluster::{
     Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };

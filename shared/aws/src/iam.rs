@@ -1,6 +1,6 @@
 //! IAM: the role that DLM assumes, and the policy with its permissions.
 
-use aws_sdk_iam::types::Role as SdkRole;
+use aws_sdk_iam::types::{Role as SdkRole, Tag};
 use etcd_backup_core::error::AwsError;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -94,21 +94,49 @@ pub async fn policy_document(aws: &Aws, arn: &str) -> Result<Option<Value>, AwsE
 }
 
 /// Creates a role, if it doesn't exist.
+///
+/// An organization may demand tags on roles. If so, the function's own role has them, and the new one gets the same.
 pub async fn create_role(
     aws: &Aws,
     name: &str,
     trust: &Value,
     permissions_boundary: Option<&str>,
 ) -> Result<(), AwsError> {
-    let answer = aws
+    const OPERATION: &str = "iam:CreateRole";
+    let create = aws
         .iam()
         .create_role()
         .role_name(name)
         .assume_role_policy_document(trust.to_string())
-        .set_permissions_boundary(permissions_boundary.map(str::to_owned))
+        .set_permissions_boundary(permissions_boundary.map(str::to_owned));
+    let mut answer = create.clone().send().await.map_err(aws_error(OPERATION));
+    if answer.as_ref().is_err_and(|error| error.is("AccessDenied"))
+        && let Some(tags) = own_tags(aws).await
+    {
+        answer = create
+            .set_tags(Some(tags))
+            .send()
+            .await
+            .map_err(aws_error(OPERATION));
+    }
+    unless_exists(answer)
+}
+
+/// The tags of the function's own role, which CloudFormation has copied from the stack. `None` if none are known.
+async fn own_tags(aws: &Aws) -> Option<Vec<Tag>> {
+    let caller = aws.sts().get_caller_identity().send().await.ok()?;
+    // `arn:aws:sts::123456789012:assumed-role/<role>/<function>`
+    let role = caller.arn()?.split('/').nth(1)?;
+    let mut tags = aws
+        .iam()
+        .list_role_tags()
+        .role_name(role)
         .send()
-        .await;
-    unless_exists(answer.map_err(aws_error("iam:CreateRole")))
+        .await
+        .ok()?
+        .tags;
+    tags.retain(|tag| !tag.key.starts_with("aws:"));
+    (!tags.is_empty()).then_some(tags)
 }
 
 /// Replaces the document that says who may assume a role.

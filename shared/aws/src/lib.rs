@@ -73,9 +73,10 @@ clients! {
     autoscaling: aws_sdk_autoscaling,
     dlm: aws_sdk_dlm,
     dynamodb: aws_sdk_dynamodb,
-    ec2: aws_sdk_ec2,
+    ec2: ec2_sdk,
     iam: aws_sdk_iam,
     kms: aws_sdk_kms,
     s3: aws_sdk_s3,
     sns: aws_sdk_sns,
+    sts: aws_sdk_sts,
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter};
-use aws_sdk_ec2::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
-use aws_sdk_ec2::types::{InstanceAttributeName, InstanceStateName};
+use ec2_sdk::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
+use ec2_sdk::types::{InstanceAttributeName, InstanceStateName};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId};
 use etcd_backup_core::tags::{CLUSTER, ROLE_CONTROL_PLANE, ROLE_MASTER};
