@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use etcd_backup_aws::dlm::{self, Policies, Policy};
 use etcd_backup_aws::dynamodb::{self, Table};
 use etcd_backup_aws::{Aws, ec2, sns};
-use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState, clusters, has_etcd_tag};
+use etcd_backup_core::cluster::{Snapshot, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
 use etcd_backup_core::schedule::{INTERVALS_HOURS, SnapshotSchedule, read_time};
@@ -102,7 +102,7 @@ impl Account {
     pub fn etcd_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes
             .iter()
-            .filter(|volume| has_etcd_tag(&volume.tags) && volume.state != VolumeState::Deleted)
+            .filter(|volume| has_etcd_tag(&volume.tags))
     }
 
     /// A schedule as it is in the DLM policy. If it keeps snapshots by age, its count is 0.
@@ -250,7 +250,7 @@ impl<'a> Context<'a> {
         let managed: HashSet<_> = account
             .volumes
             .iter()
-            .filter(|volume| volume.state != VolumeState::Deleted && is_managed(&volume.tags))
+            .filter(|volume| is_managed(&volume.tags))
             .map(|volume| &volume.id)
             .collect();
         let schedules = account.policy().map(|policy| policy.details.schedules());

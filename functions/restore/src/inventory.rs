@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::masters::{self, Master, MasterGroup};
 use etcd_backup_aws::{Aws, ec2};
-use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, Volume, VolumeState, clusters};
+use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, Volume, clusters};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
 use etcd_backup_core::restore_record::Restore;
@@ -53,10 +53,8 @@ impl Inventory {
         found.remove(cluster).unwrap_or_default()
     }
 
-    /// The volume with this id, unless it is deleted.
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {
-        let mut volumes = self.volumes.iter();
-        volumes.find(|volume| volume.id == *id && volume.state != VolumeState::Deleted)
+        self.volumes.iter().find(|volume| volume.id == *id)
     }
 
     /// Those of the volumes that exist and meet a condition. `None` if there are none.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_core::bail;
-use etcd_backup_core::cluster::{Volume, VolumeState, has_etcd_tag};
+use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::corrections::{keep_volume, remove_from_cluster, wrong_tags};
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::InstanceId;
@@ -45,8 +45,7 @@ pub fn check_duplicates(
     let cluster = &restore.event.cluster;
     let mut lines = String::new();
     for volume in &inventory.volumes {
-        let is_found = volume.state != VolumeState::Deleted && restore.masters_find(volume);
-        if is_found && !restore.has_volume(&volume.id) {
+        if restore.masters_find(volume) && !restore.has_volume(&volume.id) {
             lines += &duplicate(volume, restore, inventory, settings);
         }
     }

@@ -218,8 +218,8 @@ fn has_failed(new: &NewVolume, inventory: &Inventory, now: Timestamp) -> bool {
         let own = snapshots.find(|snapshot| Some(&snapshot.id) == new.snapshot.as_ref());
         return own.is_some_and(|snapshot| snapshot.state == SnapshotState::Error);
     };
-    match inventory.volumes.iter().find(|volume| volume.id == *id) {
-        Some(volume) => matches!(volume.state, VolumeState::Error | VolumeState::Deleted),
+    match inventory.volume(id) {
+        Some(volume) => volume.state == VolumeState::Error,
         None => new.created_at < Some(now - SHOWN_AFTER),
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use aws_smithy_types::DateTime;
 use ec2_sdk::types;
+use ec2_sdk::types::VolumeState::{Deleted, Deleting};
 use etcd_backup_core::cluster::{
     Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
@@ -80,7 +81,9 @@ pub async fn volumes(aws: &Aws, filter: Filter) -> Result<Vec<Volume>, AwsError>
     let mut volumes = Vec::new();
     while let Some(page) = pages.next().await {
         for volume in page.map_err(aws_error(OPERATION))?.volumes() {
-            volumes.push(read_volume(volume).ok_or_else(|| incomplete(OPERATION))?);
+            if !matches!(volume.state(), Some(Deleting | Deleted)) {
+                volumes.push(read_volume(volume).ok_or_else(|| incomplete(OPERATION))?);
+            }
         }
     }
     Ok(volumes)
@@ -251,7 +254,6 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
         id: volume.volume_id()?.into(),
         state: match volume.state()? {
             types::VolumeState::Creating => VolumeState::Creating,
-            types::VolumeState::Deleting | types::VolumeState::Deleted => VolumeState::Deleted,
             types::VolumeState::Error => VolumeState::Error,
             _ => VolumeState::Usable,
         },

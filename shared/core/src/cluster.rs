@@ -17,7 +17,7 @@ const ALWAYS: [&str; 2] = [MAIN, "events"];
 /// This is the time between its newest snapshot and the newest snapshot of the whole cluster.
 const SNAPSHOT_LAG_MAX: SignedDuration = SignedDuration::from_hours(48);
 
-/// An EBS volume.
+/// An EBS volume that isn't being deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
     /// `vol-…`
@@ -80,8 +80,6 @@ pub enum VolumeState {
     Usable,
     /// Its creation failed.
     Error,
-    /// It is deleted, or is being deleted.
-    Deleted,
 }
 
 /// An EBS snapshot.
@@ -156,7 +154,7 @@ pub fn clusters<'a>(
 ) -> BTreeMap<ClusterName, Cluster<'a>> {
     let mut clusters: BTreeMap<ClusterName, Cluster> = BTreeMap::new();
     for volume in volumes {
-        if volume.state == VolumeState::Deleted || !has_etcd_tag(&volume.tags) {
+        if !has_etcd_tag(&volume.tags) {
             continue;
         }
         let Some((name, key)) = owner(&volume.tags) else {

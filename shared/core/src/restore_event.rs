@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::bail;
 use crate::corrections::shell_quoted;
-use crate::error::{Error, ErrorKind, read_event};
+use crate::error::{Error, read_event};
 use crate::ids::{BackupId, ClusterName, RestoreId};
 
 /// What to do.
@@ -69,28 +70,31 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Event {
     /// Reads an event, and checks that its fields can be combined.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::InvalidEvent`]
     pub fn read(event: &Value) -> Result<Self, Error> {
         let event: Self = read_event(event)?;
-        let invalid = |message: &str| Err(Error::new(ErrorKind::InvalidEvent, message));
         if event.backup.is_some() && event.at.is_some() {
-            return invalid("backup can't be combined with at, because it names a single backup");
+            bail!(
+                InvalidEvent,
+                "backup can't be combined with at, because it names a single backup"
+            );
         }
         if event.copy && event.backup.is_some() && event.named_restore().is_none() {
-            return invalid(
+            bail!(
+                InvalidEvent,
                 "copy needs a snapshot of every member. To copy the volumes that a restore has replaced, write its id in the \
-                 field backup. Otherwise use at instead of backup",
+                 field backup. Otherwise use at instead of backup"
             );
         }
         match &event.restore_id {
             Some(_) if event.action == Action::Plan => {
-                invalid("plan can't be combined with restore_id, because each plan gets a new id")
+                bail!(
+                    InvalidEvent,
+                    "plan can't be combined with restore_id, because each plan gets a new id"
+                )
             }
-            Some(id) if event != Self::with_id(event.action, &event.cluster, id) => invalid(
-                "restore_id can only be combined with action. The plan or restore already has its other options",
+            Some(id) if event != Self::with_id(event.action, &event.cluster, id) => bail!(
+                InvalidEvent,
+                "restore_id can only be combined with action. The plan or restore already has its other options"
             ),
             _ => Ok(event),
         }

@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 
 use jiff::SignedDuration;
 
-use crate::error::{Error, ErrorKind};
+use crate::bail;
+use crate::error::Error;
 use crate::schedule::{INTERVALS_HOURS, SnapshotSchedule, read_time};
 use crate::tags::{self, Tags};
 
@@ -53,9 +54,9 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::InvalidSetting`] for the first value that isn't accepted.
+    /// `InvalidSetting` for the first value that isn't accepted.
     pub fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, Error> {
-        let read = Reader { variable };
+        let read = Reader(variable);
         let daily = SnapshotSchedule {
             name: SCHEDULE_NAME,
             interval_hours: read.value(
@@ -155,9 +156,7 @@ impl Settings {
     }
 }
 
-struct Reader<'a> {
-    variable: &'a dyn Fn(&str) -> Option<String>,
-}
+struct Reader<'a>(&'a dyn Fn(&str) -> Option<String>);
 
 impl Reader<'_> {
     fn value<T>(
@@ -167,14 +166,11 @@ impl Reader<'_> {
         expected: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<T, Error> {
-        let value = (self.variable)(name).unwrap_or_else(|| default.to_owned());
-        parse(&value).ok_or_else(|| {
-            let value = value.escape_debug();
-            Error::new(
-                ErrorKind::InvalidSetting,
-                format!("{name}=\"{value}\": expected {expected}"),
-            )
-        })
+        let value = self.0(name).unwrap_or_else(|| default.to_owned());
+        match parse(&value) {
+            Some(parsed) => Ok(parsed),
+            None => bail!(InvalidSetting, "{name}={value:?}: expected {expected}"),
+        }
     }
 
     fn count(
@@ -213,15 +209,12 @@ fn whole_number(text: &str) -> Option<i32> {
 fn state_store(text: &str) -> Option<StateStore> {
     let path = text.trim().strip_prefix("s3://")?;
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    let prefix = prefix.trim_end_matches('/');
-    is_name(bucket, 3..=255, "_.-").then(|| StateStore {
-        bucket: bucket.to_owned(),
-        prefix: if prefix.is_empty() {
-            String::new()
-        } else {
-            format!("{prefix}/")
-        },
-    })
+    let prefix = match prefix.trim_end_matches('/') {
+        "" => String::new(),
+        prefix => format!("{prefix}/"),
+    };
+    let bucket = is_name(bucket, 3..=255, "_.-").then(|| bucket.to_owned())?;
+    Some(StateStore { bucket, prefix })
 }
 
 /// Parses `key=value,…`, in which `\,` stands for a comma in a value. The limits are those of EC2 and DLM.

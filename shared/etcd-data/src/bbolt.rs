@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 
-use self::page::{Element, Kind, Page};
+use self::page::{Element, Page};
 pub(crate) use self::write::{Bucket, Writer};
 use crate::ReadError;
 use crate::bytes::{le32, le64};
@@ -26,6 +26,11 @@ const PAGE_WITH_OVERFLOW_BYTES_MAX: u64 = 64 << 20;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
+/// Both the header of a page and the description of an entry.
+const HEADER_BYTES: usize = 16;
+const BRANCH: u16 = 1;
+const LEAF: u16 = 2;
+const META: u16 = 4;
 /// The position of the bucket's first page, and a sequence number that etcd doesn't use.
 const BUCKET_HEADER_BYTES: usize = 16;
 /// The page size of the machine's memory. bbolt uses the same size.
@@ -134,7 +139,7 @@ impl Database {
         while let Some(id) = pages.pop() {
             let bytes = self.read_page(id, &mut is_read)?;
             let page = Page::parse(&bytes).map_err(|what| damaged(id, what))?;
-            if page.kind == Kind::Branch {
+            if page.is_branch {
                 pages.extend(page.elements.iter().rev().map(|element| element.child));
                 continue;
             }

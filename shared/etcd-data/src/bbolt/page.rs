@@ -2,26 +2,19 @@
 //!
 //! Source: bbolt, `page.go` (`page`, `branchPageElement`, `leafPageElement`).
 
+use super::{BRANCH, HEADER_BYTES, LEAF};
 use crate::bytes::{le16, le32, le64};
 
-const HEADER_BYTES: usize = 16;
-const ELEMENT_BYTES: usize = 16;
-const BRANCH: u16 = 0x01;
-const LEAF: u16 = 0x02;
 const ELEMENT_IS_BUCKET: u32 = 0x01;
 
 pub(super) struct Page<'a> {
-    pub(super) kind: Kind,
+    /// Otherwise it is a leaf.
+    pub(super) is_branch: bool,
     /// The elements, in ascending order of their keys.
     pub(super) elements: Vec<Element<'a>>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Branch,
-    Leaf,
-}
-
+#[derive(Default)]
 pub(super) struct Element<'a> {
     pub(super) key: &'a [u8],
     /// In a leaf, the value.
@@ -38,19 +31,20 @@ impl<'a> Page<'a> {
         if page.len() < HEADER_BYTES {
             return Err("is incomplete");
         }
-        let kind = match le16(page, 8) {
-            BRANCH => Kind::Branch,
-            LEAF => Kind::Leaf,
+        let is_branch = match le16(page, 8) {
+            BRANCH => true,
+            LEAF => false,
             _ => return Err("is neither a branch nor a leaf"),
         };
         let count = usize::from(le16(page, 10));
-        if kind == Kind::Branch && count == 0 {
+        if is_branch && count == 0 {
             return Err("is an empty branch");
         }
-        let mut used_bytes = HEADER_BYTES + count * ELEMENT_BYTES;
+        let mut used_bytes = HEADER_BYTES + count * HEADER_BYTES;
         let mut elements: Vec<Element> = Vec::with_capacity(count);
-        for at in (HEADER_BYTES..).step_by(ELEMENT_BYTES).take(count) {
-            let element = Element::parse(page, at, kind).ok_or("has an element outside of it")?;
+        for at in (HEADER_BYTES..).step_by(HEADER_BYTES).take(count) {
+            let element =
+                Element::parse(page, at, is_branch).ok_or("has an element outside of it")?;
             if elements.last().is_some_and(|last| last.key >= element.key) {
                 return Err("has keys in the wrong order");
             }
@@ -60,32 +54,32 @@ impl<'a> Page<'a> {
         if used_bytes > page.len() {
             return Err("has elements that overlap");
         }
-        Ok(Self { kind, elements })
+        Ok(Self {
+            is_branch,
+            elements,
+        })
     }
 }
 
 impl<'a> Element<'a> {
-    fn parse(page: &'a [u8], at: usize, kind: Kind) -> Option<Self> {
-        let element = page.get(at..at + ELEMENT_BYTES)?;
+    fn parse(page: &'a [u8], at: usize, is_branch: bool) -> Option<Self> {
+        let element = page.get(at..at + HEADER_BYTES)?;
         let number = |offset| le32(element, offset) as usize;
         // Positions are relative to the element.
         let data = |position| page.get(at + position..);
-        match kind {
-            Kind::Branch => Some(Self {
+        if is_branch {
+            return Some(Self {
                 key: data(number(0))?.get(..number(4))?,
-                value: &[],
-                is_bucket: false,
                 child: le64(element, 8),
-            }),
-            Kind::Leaf => {
-                let (key, rest) = data(number(4))?.split_at_checked(number(8))?;
-                Some(Self {
-                    key,
-                    value: rest.get(..number(12))?,
-                    is_bucket: le32(element, 0) & ELEMENT_IS_BUCKET != 0,
-                    child: 0,
-                })
-            }
+                ..Self::default()
+            });
         }
+        let (key, rest) = data(number(4))?.split_at_checked(number(8))?;
+        Some(Self {
+            key,
+            value: rest.get(..number(12))?,
+            is_bucket: le32(element, 0) & ELEMENT_IS_BUCKET != 0,
+            child: 0,
+        })
     }
 }

@@ -3,14 +3,9 @@
 use std::io::{BufWriter, Result, Seek, SeekFrom, Write};
 use std::mem::take;
 
-use super::{MAGIC, VERSION, fnv_64a};
+use super::{BRANCH, HEADER_BYTES, LEAF, MAGIC, META, VERSION, fnv_64a};
 
 const PAGE_BYTES: usize = 4096;
-/// Both the header of a page and the description of an entry.
-const HEADER_BYTES: usize = 16;
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-const META: u16 = 4;
 /// There is no list of free pages. bbolt finds them when it opens the file.
 const NO_FREE_LIST: u64 = u64::MAX;
 
