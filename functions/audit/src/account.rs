@@ -20,7 +20,6 @@ use serde::Serialize;
 
 use crate::cluster::ClusterBackups;
 
-/// The resources of the account.
 #[derive(Debug, Default)]
 pub struct Account {
     pub policies: Policies,
@@ -35,7 +34,6 @@ pub struct Account {
 }
 
 impl Account {
-    /// Reads the whole account.
     pub async fn read(aws: &Aws, settings: &Settings) -> Result<Self, AwsError> {
         let etcd = format!("{ETCD}*");
         let targets = settings.target_tags.iter().map(|(key, _)| key.as_str());
@@ -98,7 +96,6 @@ impl Account {
         policy.is_some_and(|policy| snapshot.tags.get(DLM_POLICY) == Some(&policy.id))
     }
 
-    /// The volumes that have an etcd tag.
     pub fn etcd_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes
             .iter()
@@ -131,7 +128,6 @@ pub fn has_wrong_tags(volume: &Volume) -> bool {
 /// The number and size of snapshots that DLM will never delete.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct OrphanedSnapshots {
-    /// How many there are.
     pub count: usize,
     /// The size of their volumes. The snapshots themselves are smaller.
     pub gib: i64,
@@ -140,13 +136,11 @@ pub struct OrphanedSnapshots {
 /// Everything that the checks need.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// The function's settings.
     pub settings: &'a Settings,
     /// The Region, for the commands in findings.
     pub region: &'a str,
     /// The time to audit. It may be in the past.
     pub now: Timestamp,
-    /// The resources of the account.
     pub account: &'a Account,
     /// The main schedule and the hourly one, as they are in the DLM policy.
     pub schedules: Vec<SnapshotSchedule>,
@@ -154,7 +148,6 @@ pub struct Context<'a> {
     pub daily: SnapshotSchedule,
     /// The scheduled time of its latest run that must have taken snapshots by now.
     pub due_run: Timestamp,
-    /// The clusters, by name.
     pub clusters: BTreeMap<ClusterName, ClusterBackups<'a>>,
     /// The clusters that aren't audited.
     pub off: BTreeSet<ClusterName>,

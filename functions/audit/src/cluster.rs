@@ -23,7 +23,6 @@ const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 #[derive(Debug)]
 pub struct ClusterBackups<'a> {
     pub name: ClusterName,
-    /// Its volumes, snapshots and members.
     pub etcd: Cluster<'a>,
     known: Option<&'a BTreeMap<BackupId, Verdict>>,
     /// Its latest restore that has begun.
@@ -97,7 +96,6 @@ impl<'a> ClusterBackups<'a> {
         failures
     }
 
-    /// All its volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &'a Volume> {
         self.etcd.volumes.values().flatten().copied()
     }

@@ -38,7 +38,6 @@ pub enum Kind {
     VolumeWouldBeDeleted,
     /// The DLM policy is missing, or takes no snapshots.
     PolicyMissing,
-    /// A restore is unfinished.
     RestoreUnfinished,
     /// converge doesn't manage the DLM policy yet, or there are several.
     PolicyUnmanaged,

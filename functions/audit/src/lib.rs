@@ -40,7 +40,6 @@ struct AuditEvent {
     widget: Option<Value>,
 }
 
-/// The answer of an invocation.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub enum Answer {

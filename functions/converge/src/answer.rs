@@ -9,7 +9,6 @@ use crate::desired::Desired;
 use crate::differences::{Change, Operation};
 use crate::{Action, Actual, Situation};
 
-/// The answer of an invocation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Answer {
     action: Action,

@@ -44,7 +44,6 @@ pub struct Desired {
     pub permissions_boundary: Option<String>,
     /// The ARN of the IAM policy that is attached to the role.
     pub iam_policy_arn: String,
-    /// The document of the IAM policy.
     pub iam_policy: Value,
     /// What the DLM policy does.
     pub details: PolicyDetails,

@@ -49,7 +49,6 @@ struct Actual {
     role: Option<Role>,
     /// The ARNs of the policies that are attached to the role.
     attached_policies: Vec<String>,
-    /// The document of the IAM policy.
     iam_policy: Option<Value>,
     /// The first one is ours. The others have the same tag or description.
     dlm_policies: Vec<Policy>,
@@ -69,10 +68,6 @@ enum Situation {
 }
 
 /// Handles an invocation.
-///
-/// # Errors
-///
-/// If the event isn't valid, or AWS refuses a call.
 pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Answer, Error> {
     let is_from_aws = is_from_aws(&invocation.event);
     let requested = if is_from_aws {

@@ -132,7 +132,6 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// The answer to an event.
     pub fn answer(&self, event: &Event) -> Value {
         let restore = self.restore;
         let members = restore.members.iter().map(|(key, member)| {

@@ -14,7 +14,6 @@ use etcd_backup_core::restore_record::Restore;
 pub struct Inventory {
     /// The Region, for the commands in messages.
     pub region: String,
-    /// All its volumes.
     pub volumes: Vec<Volume>,
     /// Its masters that aren't terminated.
     pub masters: BTreeMap<InstanceId, Master>,

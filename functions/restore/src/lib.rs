@@ -56,10 +56,6 @@ const ANSWER_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 const RESERVE: SignedDuration = SignedDuration::from_secs(10);
 
 /// Handles one invocation.
-///
-/// # Errors
-///
-/// See [`etcd_backup_core::error::ErrorKind`].
 pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Value, Error> {
     let Some(table) = &settings.restores_table else {
         bail!(

@@ -31,7 +31,6 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Reads a database.
     pub fn read(database: &Database) -> Result<Self, ReadError> {
         let mut nodes = Self::default();
         database.for_each_live(&|_| true, &mut |entry| {

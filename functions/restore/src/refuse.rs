@@ -17,10 +17,6 @@ use crate::inventory::Inventory;
 const REPLACING_PROCESSES: [&str; 4] = ["Launch", "Terminate", "HealthCheck", "ReplaceUnhealthy"];
 
 /// Checks that the masters can be replaced without losing a volume. `protected` masters can't be terminated.
-///
-/// # Errors
-///
-/// The obstacles, with the commands that remove them.
 pub fn check(
     restore: &Restore,
     inventory: &Inventory,

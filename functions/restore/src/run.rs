@@ -31,7 +31,6 @@ const LOOKED_UP_WITHIN: Duration = Duration::from_secs(7);
 pub struct Runner<'a> {
     pub aws: &'a Aws,
     pub settings: &'a Settings,
-    /// The table with the records.
     pub table: &'a str,
     /// When the invocation must be over.
     pub deadline: Timestamp,
@@ -45,7 +44,6 @@ impl<'a> Runner<'a> {
         Ok(listing)
     }
 
-    /// Reads a record.
     pub async fn record(self, cluster: &ClusterName, purpose: Purpose) -> Result<Record, AwsError> {
         dynamodb::record(self.aws, self.table, cluster, purpose).await
     }
@@ -64,7 +62,6 @@ impl<'a> Runner<'a> {
         dynamodb::save(self.aws, self.table, record).await
     }
 
-    /// The time until the deadline.
     pub fn time_left(self) -> Duration {
         let time_left = self.deadline.duration_since(Timestamp::now());
         Duration::try_from(time_left).unwrap_or_default()

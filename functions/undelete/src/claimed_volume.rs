@@ -14,7 +14,6 @@ const VOLUME_RECLAIM_POLICY: &[u64] = &[2, 2, 5];
 /// The volume of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimedVolume {
-    /// The name of the PersistentVolume.
     pub name: String,
     /// The EBS volume's id, or the id of another kind of disk.
     pub disk: String,

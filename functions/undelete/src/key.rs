@@ -7,7 +7,6 @@ pub struct Key<'a> {
     pub plural: &'a str,
     /// `None` if the object has none.
     pub namespace: Option<&'a str>,
-    /// The object's name.
     pub name: &'a str,
 }
 

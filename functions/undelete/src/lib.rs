@@ -101,10 +101,8 @@ impl Event {
 /// The live objects of a backup that the event needs.
 #[derive(Clone, Debug)]
 struct Objects {
-    /// The backup.
     id: BackupId,
     at: Timestamp,
-    /// etcd's revision.
     revision: u64,
     /// The stored objects by key. If one is larger than an answer, its value is empty.
     values: BTreeMap<Vec<u8>, Vec<u8>>,

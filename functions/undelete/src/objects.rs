@@ -19,9 +19,7 @@ const LISTS_BYTES_MAX: usize = BYTES_MAX - 256 * 1024;
 pub struct LeftOut {
     /// For example `Secret`.
     pub kind: String,
-    /// Its name.
     pub name: String,
-    /// Why it is left out.
     pub reason: Cow<'static, str>,
 }
 

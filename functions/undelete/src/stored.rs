@@ -44,11 +44,9 @@ const VOLUME_RECLAIM_POLICY: &[u64] = &[2, 2, 5];
 pub struct Object {
     /// For example `Deployment`.
     pub kind: String,
-    /// Its name.
     pub name: String,
     /// Where to POST it.
     pub path: String,
-    /// The type of `body`.
     pub content_type: &'static str,
     /// What to POST, in base64.
     pub body: String,

@@ -41,7 +41,6 @@ pub struct Listing<'a> {
     read_now: Vec<BackupId>,
     /// The database of the backup that was read last.
     last_read: Option<(BackupId, Database)>,
-    /// The backups.
     pub backups: Backups,
     /// All snapshots of the cluster.
     pub snapshots: Vec<Snapshot>,
@@ -100,7 +99,6 @@ impl<'a> Listing<'a> {
         self.failure.as_ref().map_or_else(String::new, note)
     }
 
-    /// The folder of `main` in the state store.
     pub fn main_folder(&self) -> Option<&Folder> {
         self.folders.iter().find(|folder| folder.is_main())
     }

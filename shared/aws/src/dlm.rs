@@ -24,21 +24,16 @@ pub const MANAGED_BY: (&str, &str) = ("managed-by", "etcd-backup");
 /// A policy that takes snapshots of volumes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    /// `policy-…`
     pub id: String,
     /// `ENABLED`, `DISABLED` or `ERROR`.
     pub state: String,
     /// Why it is in this state.
     pub status_message: String,
-    /// When it was created.
     pub created: Timestamp,
-    /// When it was last changed.
     pub modified: Timestamp,
     /// The ARN of the role that DLM assumes.
     pub role_arn: String,
-    /// Its tags.
     pub tags: Tags,
-    /// What it does.
     pub details: PolicyDetails,
 }
 
@@ -70,7 +65,6 @@ pub struct Policies {
     pub enabled: Vec<Policy>,
 }
 
-/// Reads the policies.
 pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
     let listed = aws.dlm().get_lifecycle_policies().send().await;
     let listed = listed.map_err(aws_error("dlm:GetLifecyclePolicies"))?;

@@ -77,7 +77,6 @@ pub async fn record(
 /// Everything in the table.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
-    /// The records that can be read.
     pub records: Vec<Record>,
     /// The clusters with records that can't be read. They must not hide those of other clusters.
     pub unreadable: Vec<ClusterName>,
@@ -85,7 +84,6 @@ pub struct Table {
     pub backups: BTreeMap<ClusterName, BTreeMap<BackupId, Verdict>>,
 }
 
-/// Reads the whole table.
 pub async fn read_table(aws: &Aws, table: &str) -> Result<Table, AwsError> {
     const OPERATION: &str = "dynamodb:Scan";
     let mut items = aws

@@ -121,10 +121,6 @@ type SendBlock<'a> = dyn FnMut(u64, Vec<u8>) -> io::Result<()> + 'a;
 /// Writes a new snapshot that has no volume. `write` passes the index and the contents of each block that isn't empty.
 ///
 /// EC2 completes the snapshot some minutes later.
-///
-/// # Errors
-///
-/// If `write` fails, if EBS refuses a call, or if EBS fails for half a minute.
 pub async fn write_snapshot(
     aws: &Aws,
     size_gib: i32,

@@ -11,10 +11,8 @@ use serde_json::Value;
 
 use crate::Aws;
 
-/// One invocation.
 #[derive(Clone, Debug)]
 pub struct Invocation {
-    /// The event.
     pub event: Value,
     /// When it began.
     pub now: Timestamp,
@@ -22,9 +20,7 @@ pub struct Invocation {
     pub deadline: Timestamp,
     /// `aws`, `aws-cn` or `aws-us-gov`.
     pub partition: String,
-    /// The Region that the function runs in.
     pub region: String,
-    /// The AWS account that the function runs in.
     pub account: String,
 }
 
@@ -57,10 +53,6 @@ pub fn is_from_aws(event: &Value) -> bool {
 }
 
 /// Handles invocations until Lambda stops the process. If a setting isn't accepted, each of them fails.
-///
-/// # Errors
-///
-/// If the Lambda runtime can't be reached.
 pub async fn serve<Answer, Fut>(
     handle: impl Fn(Aws, Settings, Invocation) -> Fut,
 ) -> Result<(), lambda_runtime::Error>

@@ -11,14 +11,12 @@ use crate::error::{aws_error, incomplete};
 /// The largest number of versions that a policy can have.
 const VERSIONS_MAX: usize = 5;
 
-/// An IAM role.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Role {
     /// `arn:aws:iam::123456789012:role/…`
     pub arn: String,
     /// The document that says who may assume it.
     pub trust: Value,
-    /// The ARN of its permissions boundary.
     pub permissions_boundary: Option<String>,
 }
 
@@ -151,7 +149,6 @@ pub async fn set_trust(aws: &Aws, role: &str, trust: &Value) -> Result<(), AwsEr
         .map_err(aws_error("iam:UpdateAssumeRolePolicy"))
 }
 
-/// Sets a role's permissions boundary.
 pub async fn set_permissions_boundary(
     aws: &Aws,
     role: &str,
@@ -215,7 +212,6 @@ pub async fn update_policy(aws: &Aws, arn: &str, document: &Value) -> Result<(),
         .map_err(aws_error("iam:CreatePolicyVersion"))
 }
 
-/// Attaches a managed policy to a role.
 pub async fn attach_policy(aws: &Aws, role: &str, policy_arn: &str) -> Result<(), AwsError> {
     aws.iam()
         .attach_role_policy()

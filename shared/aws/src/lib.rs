@@ -57,7 +57,6 @@ macro_rules! clients {
                 Self(Arc::new(Clients { config, $($service: OnceLock::new(),)+ }))
             }
 
-            /// The Region that the calls go to.
             pub fn region(&self) -> String {
                 self.0.config.region().map(ToString::to_string).unwrap_or_default()
             }

@@ -18,7 +18,6 @@ const ROLE_API_SERVER: &str = "k8s.io/role/apiserver";
 const ROLE_NODE: &str = "k8s.io/role/node";
 const TERMINATE: &str = "ec2:TerminateInstances";
 
-/// A master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Master {
     /// Whether EC2 is terminating it. Otherwise it is running, starting or stopped.
@@ -30,17 +29,13 @@ pub struct Master {
 /// An autoscaling group of a cluster's masters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MasterGroup {
-    /// Its name.
     pub name: String,
     /// Whether its instances run etcd. Nodes that only run an API server don't.
     pub runs_etcd: bool,
     /// The availability zones that it launches instances in.
     pub zones: Vec<String>,
-    /// How many instances it keeps.
     pub desired_capacity: i32,
-    /// Its instances.
     pub instances: BTreeSet<InstanceId>,
-    /// The Auto Scaling processes that are suspended.
     pub suspended_processes: Vec<String>,
 }
 
@@ -177,7 +172,6 @@ pub async fn may_terminate(aws: &Aws, instances: &BTreeSet<InstanceId>) -> Resul
     }
 }
 
-/// Terminates instances.
 pub async fn terminate(aws: &Aws, instances: &BTreeSet<InstanceId>) -> Result<(), AwsError> {
     let answer = termination(aws, instances).send().await;
     answer.map(drop).map_err(aws_error(TERMINATE))

@@ -18,13 +18,11 @@ const NEXT_STEPS_MAX: usize = 10;
 pub struct Alert {
     /// How bad it is, and where: one line.
     pub subject: String,
-    /// What is wrong.
     pub text: String,
     /// What to do, in order. Commands can be pasted.
     pub next_steps: Vec<String>,
 }
 
-/// Publishes an alert.
 pub async fn publish(aws: &Aws, topic_arn: &str, alert: &Alert) -> Result<(), AwsError> {
     let answer = aws
         .sns()

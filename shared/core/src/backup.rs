@@ -23,18 +23,14 @@ const LISTED_MAX: usize = 3;
 /// A backup, whether or not anybody has read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
-    /// Its id.
     pub id: BackupId,
     /// When it was taken.
     pub at: Timestamp,
-    /// Where it is.
     pub source: Source,
-    /// Whether EC2 is still writing it.
     pub is_pending: bool,
 }
 
 impl Backup {
-    /// A snapshot as a backup.
     pub fn of_snapshot(snapshot: &Snapshot) -> Self {
         Self {
             id: snapshot.id.as_str().into(),
@@ -67,7 +63,6 @@ impl Backup {
 pub enum Source {
     /// It is a snapshot of this volume, which may no longer exist.
     Volume(VolumeId),
-    /// It is in kops's state store.
     StateStore,
 }
 
@@ -98,7 +93,6 @@ pub enum Verdict {
 pub struct Facts {
     /// When something was last written to the data. If that is unknown, it is the time of the backup.
     pub data_at: Timestamp,
-    /// etcd's revision.
     pub revision: u64,
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
     pub kubernetes_id: Option<String>,
@@ -130,7 +124,6 @@ pub enum Next<'a> {
     Read(&'a Backup),
     /// Wait until EC2 has written this one.
     Wait(&'a Backup),
-    /// Take this one.
     Take(&'a Backup, &'a Facts),
     /// There is no good one.
     Nothing,
@@ -154,7 +147,6 @@ impl Backups {
         self.all.sort_by(|a, b| (b.at, &b.id).cmp(&(a.at, &a.id)));
     }
 
-    /// Only the backups that meet a condition.
     pub fn filter(&self, condition: impl Fn(&Backup) -> bool) -> Self {
         let mut backups = self.clone();
         backups.all.retain(condition);

@@ -20,30 +20,23 @@ const SNAPSHOT_LAG_MAX: SignedDuration = SignedDuration::from_hours(48);
 /// An EBS volume that isn't being deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// `vol-…`
     pub id: VolumeId,
-    /// Its state in EC2.
     pub state: VolumeState,
     /// When it was created, to the second.
     pub created: Timestamp,
     /// Whether it was created from a snapshot. kops creates blank volumes.
     pub is_from_snapshot: bool,
-    /// Its availability zone.
     pub zone: String,
-    /// Type and performance.
     pub kind: VolumeKind,
     /// `None` if it isn't encrypted.
     pub encryption: Option<Encryption>,
-    /// The instance that it is attached to.
     pub attachment: Option<Attachment>,
-    /// All its tags.
     pub tags: Tags,
 }
 
 /// A volume's size, type and provisioned performance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeKind {
-    /// In GiB.
     pub size_gib: i32,
     /// `gp3`, `io2` or any other. This project passes it on and doesn't need to know it.
     pub volume_type: String,
@@ -53,17 +46,14 @@ pub struct VolumeKind {
     pub throughput: Option<i32>,
 }
 
-/// The encryption of a volume or snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
     /// The ARN of the KMS key. `None` for the account's default key.
     pub kms_key_arn: Option<String>,
 }
 
-/// The attachment of a volume to an instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attachment {
-    /// The instance.
     pub instance: InstanceId,
     /// The device name, `/dev/xvdu`.
     pub device: String,
@@ -71,29 +61,22 @@ pub struct Attachment {
     pub delete_on_termination: bool,
 }
 
-/// A volume's state in EC2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeState {
-    /// EC2 is still creating it.
     Creating,
     /// It is available or in use.
     Usable,
-    /// Its creation failed.
     Error,
 }
 
-/// An EBS snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// `snap-…`
     pub id: SnapshotId,
     /// The volume that it is a snapshot of. The volume may no longer exist.
     pub volume_id: VolumeId,
-    /// Its state in EC2.
     pub state: SnapshotState,
     /// When it was started, to the second. It has the volume's data from this moment.
     pub started: Timestamp,
-    /// The size of the volume in GiB.
     pub size_gib: i32,
     /// `None` if it isn't encrypted.
     pub encryption: Option<Encryption>,
@@ -101,14 +84,12 @@ pub struct Snapshot {
     pub tags: Arc<Tags>,
 }
 
-/// A snapshot's state in EC2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotState {
     /// EC2 is still writing it, which can take hours.
     Pending,
     /// A volume can be created from it.
     Completed,
-    /// It failed.
     Error,
     /// It is in the archive tier. Nobody can use it before it is restored from there.
     Archived,
@@ -120,7 +101,6 @@ impl Snapshot {
         !self.is_copy() && [SnapshotState::Pending, SnapshotState::Completed].contains(&self.state)
     }
 
-    /// The name of the DLM schedule that took it.
     pub fn schedule(&self) -> Option<&str> {
         self.tags.get(DLM_SCHEDULE).map(String::as_str)
     }
@@ -192,7 +172,6 @@ pub fn has_etcd_tag(tags: &Tags) -> bool {
 }
 
 impl<'a> Cluster<'a> {
-    /// The latest snapshot of each member.
     pub fn latest_snapshots(&self) -> impl Iterator<Item = &'a Snapshot> {
         self.snapshots.values().map(|snapshots| snapshots[0])
     }

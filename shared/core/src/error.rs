@@ -21,7 +21,6 @@ pub struct Error {
     pub is_transient: bool,
 }
 
-/// The kinds of errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum ErrorKind {
     /// The event has an unknown field, or a value that isn't accepted.
@@ -30,7 +29,6 @@ pub enum ErrorKind {
     InvalidSetting,
     /// The account has no etcd volume or snapshot of that cluster in this Region.
     ClusterNotFound,
-    /// There is no good backup.
     NoBackup,
     /// The newest backup belongs to another Kubernetes cluster than earlier ones.
     BackupDoubtful,
@@ -56,7 +54,6 @@ pub enum ErrorKind {
     VolumeFailed,
     /// No backup has that namespace.
     NamespaceNotFound,
-    /// The answer is larger than Lambda allows.
     AnswerTooLarge,
     /// AWS refused a call, or could not be reached.
     AwsError,
@@ -144,7 +141,6 @@ pub struct AwsError {
 }
 
 impl AwsError {
-    /// Whether AWS answered with this error code.
     pub fn is(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)
     }

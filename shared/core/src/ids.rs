@@ -19,7 +19,6 @@ macro_rules! string_id {
         pub struct $name($(#[$read])? SmolStr);
 
         impl $name {
-            /// The id as AWS or kops writes it.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -93,7 +92,6 @@ fn read_cluster_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SmolS
 /// A member of one of the cluster's etcd clusters. Written `main/a`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberKey {
-    /// The etcd cluster that the member belongs to.
     pub etcd_cluster: EtcdClusterName,
     /// The member's name: usually a letter (`a`), or a zone in old clusters (`eu-central-1a`).
     pub member: SmolStr,
@@ -108,7 +106,6 @@ impl MemberKey {
         }
     }
 
-    /// Whether it is a member of [`MAIN`].
     pub fn is_main(&self) -> bool {
         self.etcd_cluster.as_str() == MAIN
     }

@@ -11,7 +11,6 @@ use crate::corrections::shell_quoted;
 use crate::error::{Error, read_event};
 use crate::ids::{BackupId, ClusterName, RestoreId};
 
-/// What to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -19,7 +18,6 @@ pub enum Action {
     List,
     /// Show what a restore would do.
     Plan,
-    /// Restore.
     #[default]
     Restore,
     /// Show the progress of a restore.
@@ -39,9 +37,7 @@ impl Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// What to do.
     #[serde(default, skip_serializing_if = "is_default")]
     pub action: Action,
     /// The newest backup that was taken at or before this time, instead of the newest of all.

@@ -34,9 +34,7 @@ pub enum Purpose {
 /// The latest restores or plans of a cluster, or its latest check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// What it is about.
     pub purpose: Purpose,
     /// Changes with each write. A write succeeds only if nobody else has written since.
     pub version: Uuid,
@@ -47,7 +45,6 @@ pub struct Record {
 }
 
 impl Record {
-    /// An empty record.
     pub fn new(cluster: ClusterName, purpose: Purpose) -> Self {
         Self {
             cluster,
@@ -113,7 +110,6 @@ impl Record {
         }
     }
 
-    /// The restore or plan with this id.
     pub fn find(&self, id: &RestoreId) -> Option<&Restore> {
         self.restores.iter().find(|restore| restore.id == *id)
     }
@@ -133,15 +129,11 @@ impl Record {
 /// A restore, or a plan, which is a restore that ends early.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
-    /// Its id.
     pub id: RestoreId,
     /// The event that asked for it. For a plan, this is the event that would restore the same without the plan.
     pub event: Event,
-    /// When it was begun or planned.
     pub started_at: Timestamp,
-    /// How far it is.
     pub stage: Stage,
-    /// When the stage began.
     pub stage_began_at: Timestamp,
     /// Whether it has ever begun to replace the masters.
     pub has_touched_cluster: bool,
@@ -172,7 +164,6 @@ pub struct Restore {
     pub saved: BTreeMap<VolumeId, Option<SnapshotId>>,
     /// What a person must do afterwards about nodes and volumes that have changed since the backup.
     pub repairs: Vec<String>,
-    /// What the user should know.
     pub warnings: Vec<String>,
 }
 
@@ -274,7 +265,6 @@ impl Restore {
     }
 }
 
-/// The stage of a restore.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
 )]
@@ -322,7 +312,6 @@ pub struct NewVolume {
     pub snapshot: Option<SnapshotId>,
     /// `None` until it is created.
     pub id: Option<VolumeId>,
-    /// Size, type and performance.
     pub kind: VolumeKind,
     /// Its tags while the cluster uses it.
     pub tags: Tags,
@@ -330,6 +319,5 @@ pub struct NewVolume {
     pub initialization_rate: Option<i32>,
     /// EC2 returns the same volume for the same token, however often the call is repeated.
     pub client_token: Uuid,
-    /// When the volume was created.
     pub created_at: Option<Timestamp>,
 }

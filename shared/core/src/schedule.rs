@@ -40,7 +40,6 @@ pub struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
-    /// The time between two runs.
     pub fn interval(&self) -> SignedDuration {
         SignedDuration::from_hours(self.interval_hours.into())
     }

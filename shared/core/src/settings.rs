@@ -10,11 +10,9 @@ use crate::error::Error;
 use crate::schedule::{INTERVALS_HOURS, SnapshotSchedule, read_time};
 use crate::tags::{self, Tags};
 
-/// The description of the DLM policy.
 pub const DLM_POLICY_DESCRIPTION: &str = "etcd data lifecycle policy";
 /// The name of the DLM policy's main schedule.
 pub const SCHEDULE_NAME: &str = "Daily 2 week etcd snapshots";
-/// The name of the DLM policy's hourly schedule.
 pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
 
 /// The settings of all functions.
@@ -43,7 +41,6 @@ pub struct Settings {
 /// A folder in S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateStore {
-    /// The name of the bucket.
     pub bucket: String,
     /// The path in the bucket. It is empty or ends with `/`.
     pub prefix: String,
@@ -127,7 +124,6 @@ impl Settings {
         })
     }
 
-    /// The schedules of the DLM policy.
     pub fn schedules(&self) -> impl Iterator<Item = &SnapshotSchedule> {
         [&self.daily].into_iter().chain(&self.hourly)
     }

@@ -24,7 +24,6 @@ const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 /// The folder of an etcd cluster in the state store.
 #[derive(Clone, Debug)]
 pub struct Folder {
-    /// The kops cluster.
     pub cluster: ClusterName,
     /// `main`, `events` or another etcd cluster.
     pub etcd_cluster: EtcdClusterName,
@@ -43,11 +42,9 @@ pub struct Folder {
 /// A reason why an etcd cluster may lose its data, or has no new backups in the state store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What is wrong.
     pub message: String,
     /// What to do. Commands are on lines of their own.
     pub next_step: String,
-    /// What it means for the data in etcd.
     pub risk: Risk,
 }
 
@@ -68,7 +65,6 @@ impl Folder {
         !self.files.is_empty()
     }
 
-    /// Whether it is the folder of [`MAIN`].
     pub fn is_main(&self) -> bool {
         self.etcd_cluster.as_str() == MAIN
     }

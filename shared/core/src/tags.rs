@@ -9,7 +9,6 @@ use itertools::Itertools;
 
 use crate::ids::{ClusterName, EtcdClusterName, MemberKey};
 
-/// The tags of an AWS resource.
 pub type Tags = BTreeMap<String, String>;
 
 /// The cluster's name. protokube filters on it, and so does the masters' IAM policy.
@@ -46,9 +45,7 @@ pub fn volume_name(cluster: &ClusterName, key: &MemberKey) -> String {
 /// The member that a volume or snapshot belongs to, according to its tags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
-    /// The kops cluster.
     pub cluster: ClusterName,
-    /// The member.
     pub key: MemberKey,
     /// All members of its etcd cluster.
     pub all_members: BTreeSet<MemberKey>,

@@ -8,7 +8,6 @@ use itertools::Itertools;
 pub const NO_KOPS: &str =
     "nobody may run kops update cluster, kops reconcile cluster or terraform apply";
 
-/// Separates items by commas.
 pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     items.into_iter().join(", ")
 }

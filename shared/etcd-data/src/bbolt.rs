@@ -37,7 +37,6 @@ const BUCKET_HEADER_BYTES: usize = 16;
 const USUAL_PAGE_BYTES: u64 = 4096;
 const PAGE_BYTES_MAX: u64 = 64 * 1024;
 
-/// An open database.
 #[derive(Debug)]
 pub(crate) struct Database {
     file: File,

@@ -18,7 +18,6 @@ use crate::protobuf::{Fields, Malformed, PROTOBUF, text, values};
 /// The API servers. They write these keys again within seconds.
 const API_SERVERS: &[u8] = b"/registry/masterleases/";
 
-/// A database in a file.
 #[derive(Debug)]
 pub struct Database(bbolt::Database);
 
@@ -27,13 +26,10 @@ pub struct Database(bbolt::Database);
 pub struct Contents {
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster. `None` if it is encrypted.
     pub kubernetes_id: Option<String>,
-    /// The number of namespaces.
     pub namespaces: usize,
-    /// The number of pods.
     pub pods: usize,
     /// When a Lease was last renewed. Kubelets do this every 10 seconds. `None` if there are no Leases.
     pub renewed_at: Option<Timestamp>,
-    /// etcd's revision.
     pub revision: u64,
     /// The names of etcd's members, such as `etcd-a`.
     pub members: Vec<String>,
@@ -42,9 +38,7 @@ pub struct Contents {
 /// A change of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// The key.
     pub key: &'a [u8],
-    /// The value.
     pub value: &'a [u8],
     /// The revision of the change, and its number within that revision.
     revision: (u64, u64),
@@ -179,10 +173,6 @@ impl Database {
 ///
 /// etcd starts with this revision. It answers watches of earlier revisions with an error, so that Kubernetes lists all
 /// objects again. The file works with etcd 3.2 to 3.7, because it lacks the entries that only some versions know.
-///
-/// # Errors
-///
-/// If the source can't be read, or if the target can't be written.
 pub fn write_database(
     source: Option<&Database>,
     revision: u64,

@@ -33,7 +33,6 @@ pub struct NewCluster {
     /// The ids of the cluster and of its first member. The other members have the next ones. It is also the time of the
     /// restore, in microseconds since 1970.
     pub id: u64,
-    /// Its members.
     pub members: Vec<Node>,
     /// The version of etcd that etcd-manager starts.
     pub etcd_version: String,
