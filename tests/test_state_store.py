@@ -121,6 +121,28 @@ def test_nothing_else_is_advised_until_the_state_store_is_repaired(aws, cluster,
     assert "\nkops update cluster" in invoke_offered(aws, text.partition("Then ask again")[2])["text"]
 
 
+def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
+    """Everything has expired, so only kops knows what belongs into the specs. It writes those of all etcd clusters."""
+    s3, kops = Store(aws, cluster).s3, re.compile("^kops update", re.MULTILINE)
+    for file in s3.list_objects_v2(Bucket=BUCKET, Prefix=f"{cluster.name}/backups/")["Contents"]:
+        s3.delete_object(Bucket=BUCKET, Key=file["Key"])
+    cluster.back_up()
+    assert not kops.search(aws.restore({"cluster": cluster.name}, settings=SETTINGS)["text"])
+    for etcd_cluster in ("events", "main"):
+        text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
+        assert f"no files of {etcd_cluster}" in text and not kops.search(text)
+        s3.put_object(Bucket=BUCKET, Key=f"{cluster.name}/backups/etcd/{etcd_cluster}/{CREATED}", Body=b"{}")
+    assert kops.search(aws.invoke("audit", {}, settings=SETTINGS)["text"])
+
+
+def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws, cluster):
+    snapshots = cluster.back_up()
+    aws.fail("s3", "*", count=99_999, code="ServiceUnavailable", status=503)
+    answer = aws.restore({"cluster": cluster.name}, settings=SETTINGS)
+    assert (answer["stage"], answer["backup"]["id"]) == ("done", snapshots["main/c"])
+    assert "The state store was not checked" in answer["warnings"][0]
+
+
 def test_a_lifecycle_rule_is_found_before_it_deletes_a_file(aws, cluster):
     store = Store(aws, cluster, region="us-east-1")
     rule = {"ID": "old files", "Status": "Enabled", "Filter": {"Prefix": store.folder}, "Expiration": {"Days": 90}}

@@ -1,6 +1,7 @@
 //! What the checks know about one cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::repeat;
 
 use etcd_backup_aws::dynamodb::Table;
 use etcd_backup_aws::{Aws, masters, s3};
@@ -10,7 +11,7 @@ use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, 
 use etcd_backup_core::restore_event::{Action, Event};
 use etcd_backup_core::restore_record::{Purpose, Restore, Stage};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state_store::{Folder, Problem};
+use etcd_backup_core::state_store::{CREATED, Folder, Problem};
 use etcd_backup_core::tags::{OFF, Tags};
 use jiff::{SignedDuration, Timestamp};
 
@@ -138,7 +139,11 @@ impl<'a> ClusterBackups<'a> {
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.
     pub fn store_problems(&self, now: Timestamp) -> Vec<(&EtcdClusterName, Problem)> {
-        let mut problems = Vec::new();
+        let (mut folders, mut problems) = (self.folders.iter(), Vec::new());
+        let may_run_kops = folders.all(|folder| folder.files.contains(CREATED));
+        let is_new = |volume: &&Volume| {
+            !volume.is_from_snapshot && now.duration_since(volume.created) <= NEW_WITHIN
+        };
         for folder in self
             .folders
             .iter()
@@ -146,14 +151,9 @@ impl<'a> ClusterBackups<'a> {
         {
             let (name, members) = (&folder.etcd_cluster, self.etcd.volumes.iter());
             let own = members.filter(|(key, _)| key.etcd_cluster == *name);
-            let created = own
-                .flat_map(|(_, volumes)| volumes)
-                .map(|volume| volume.created);
-            if created
-                .min()
-                .is_none_or(|at| now.duration_since(at) > NEW_WITHIN)
-            {
-                problems.extend(folder.problems(now).into_iter().map(|found| (name, found)));
+            let own = Vec::from_iter(own.flat_map(|(_, volumes)| volumes));
+            if own.is_empty() || !own.into_iter().all(is_new) {
+                problems.extend(repeat(name).zip(folder.problems(may_run_kops, now)));
             }
         }
         problems

@@ -32,8 +32,9 @@ impl Runner<'_> {
         let (mut restore, event) = (unplanned.clone(), event_to_choose_by(unplanned, purpose));
         let restores = self.record(&event.cluster, Purpose::Restores).await?;
         let mut listing = self.listing(&restores).await?;
-        // New masters can't boot without the state store, so it costs no time to wait for it.
-        if let Some(error) = listing.failure.take_if(|error| error.is_transient) {
+        // New masters can't boot without the state store, so it costs no time to wait for it for some minutes.
+        let waits = restore.long_failure(Timestamp::now()).is_none();
+        if let Some(error) = listing.failure.take_if(|error| error.is_transient && waits) {
             return Err(error.into());
         }
 
@@ -139,7 +140,7 @@ impl Runner<'_> {
             None => {}
         }
         for folder in &listing.folders {
-            for problem in folder.problems(Timestamp::now()) {
+            for problem in folder.problems(false, Timestamp::now()) {
                 let message = format!("{} {}", problem.message, problem.next_step);
                 if problem.risk == Risk::AnyTime {
                     bail!(StateStoreUnsafe, "{message}");

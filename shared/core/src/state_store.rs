@@ -84,10 +84,12 @@ impl Folder {
     }
 
     /// Finds out what is wrong. The problem that must be solved first comes first.
-    pub fn problems(&self, now: Timestamp) -> Vec<Problem> {
+    ///
+    /// kops writes [`SPEC`] for all etcd clusters at once. So `may_run_kops` must only be true if all of them have [`CREATED`].
+    pub fn problems(&self, may_run_kops: bool, now: Timestamp) -> Vec<Problem> {
         let problems = [
             self.command_waits(),
-            self.file_missing(),
+            self.file_missing(may_run_kops),
             self.file_expires(),
             self.backup_overdue(now),
         ];
@@ -115,8 +117,8 @@ impl Folder {
         })
     }
 
-    fn file_missing(&self) -> Option<Problem> {
-        let (name, url, repair) = (self.name(), &self.url, self.repair());
+    fn file_missing(&self, may_run_kops: bool) -> Option<Problem> {
+        let (name, url, repair) = (self.name(), &self.url, self.repair(may_run_kops));
         let (has_created, has_spec) = (self.files.contains(CREATED), self.files.contains(SPEC));
         let is_empty = !has_created && !has_spec && self.newest_backup().is_none();
         let (message, next_step) = match (has_created, has_spec) {
@@ -174,7 +176,7 @@ impl Folder {
     }
 
     /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
-    fn repair(&self) -> String {
+    fn repair(&self, may_run_kops: bool) -> String {
         let mut steps = self.deletions();
         steps.extend([
             WRITE_CREATED.to_owned(),
@@ -187,11 +189,11 @@ impl Folder {
             ));
             steps.push("echo \"$SPEC\" | aws s3 cp - $E/control/etcd-cluster-spec".to_owned());
             String::new()
+        } else if may_run_kops {
+            let cluster = &self.cluster;
+            format!("Then let kops write etcd-cluster-spec:\nkops update cluster {cluster} --yes\n")
         } else {
-            format!(
-                "Then let kops write etcd-cluster-spec:\nkops update cluster {} --yes\n",
-                self.cluster
-            )
+            "Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:\ninvoke audit '{}'\n".to_owned()
         };
         format!(
             "Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have \
@@ -229,7 +231,7 @@ impl Folder {
     fn backup_overdue(&self, now: Timestamp) -> Option<Problem> {
         let newest = self.newest_backup().map(|(time, _)| time);
         if newest.is_some_and(|newest| now.duration_since(newest) <= BACKUP_AGE_MAX)
-            || self.file_missing().is_some()
+            || self.file_missing(false).is_some()
         {
             return None;
         }
@@ -307,7 +309,7 @@ mod tests {
     fn after(change: impl FnOnce(&mut Folder)) -> String {
         let mut folder = healthy();
         change(&mut folder);
-        let problems = folder.problems(NOW.parse().unwrap());
+        let problems = folder.problems(false, NOW.parse().unwrap());
         let texts = problems.iter().map(|problem| {
             let effect = if problem.risk == Risk::AnyTime {
                 "prevents a restore"
@@ -396,8 +398,8 @@ mod tests {
         echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created &&
           sleep 60 &&
           aws s3 ls $E/control/etcd-cluster-created
-        Then let kops write etcd-cluster-spec:
-        kops update cluster k8s.mycompany.tld --yes
+        Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:
+        invoke audit '{}'
         etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
         "#);
     }
