@@ -383,6 +383,22 @@ def test_the_newest_data_from_before_a_loss_is_offered(aws):
     assert invoke_offered(aws, error.value.message)["backup"]["id"] == before["main/b"]
 
 
+def test_a_warning_says_if_a_time_or_a_copy_leads_to_a_backup_from_after_a_loss(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    before = cluster.back_up()["main/a"]
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.back_up()
+    [warning] = plan(aws, cluster, at="2026-11-22T09:00:00Z")["warnings"]
+    assert invoke_offered(aws, warning)["backup"]["id"] == before
+    assert "another Kubernetes cluster" in plan(aws, cluster, copy=True)["text"]
+
+    aws.ec2.volumes[cluster.volumes["main/a"]].image = None
+    blank = cluster.back_up()["main/a"]
+    with pytest.raises(FunctionError, match="blank"):
+        plan(aws, cluster, backup=blank)
+    assert "The volume is blank" in plan(aws, cluster, copy=True)["text"]
+
+
 def test_a_warning_says_if_a_loss_of_data_cannot_be_ruled_out(aws):
     cluster = aws.cluster(masters=1)
     older = cluster.back_up()["main/a"]

@@ -15,8 +15,6 @@ use jiff::Timestamp;
 
 use crate::{copy, tags};
 
-const DOUBT: &str = "belongs to another Kubernetes cluster than those before it. etcd probably lost its data and began anew.";
-
 /// Chooses the good backup with the newest data. Chooses none while EC2 is writing a snapshot that may be this one.
 ///
 /// `named` has the backups that the field `backup` of the event stands for.
@@ -44,8 +42,15 @@ pub async fn backup(
         _ => return Ok(()),
     };
     let (at, warnings) = (backup.at, &mut restore.warnings);
-    if event.wants_newest() {
-        refuse_if_doubtful(event, backup, listing).await?;
+    if event.backup.is_none() {
+        match doubt(event, backup, listing).await? {
+            Some(doubt) if event.at.is_none() => bail!(
+                BackupDoubtful,
+                "{doubt}\nTo restore the newest backup all the same:\n{}",
+                event.with_backup(&backup.id).command()
+            ),
+            doubt => warnings.extend(doubt),
+        }
         let unread = listing.backups.filter(|older| {
             let verdict = listing.backups.known.get(&older.id);
             older.at < at && matches!(verdict, Some(Verdict::Unreadable(_)))
@@ -54,7 +59,7 @@ pub async fn backup(
             format!("Check the contents. etcd may have lost its data before this backup, and older ones can't be read:\n{reasons}")
         }));
     } else if listing.backups.is_doubtful(backup) {
-        warnings.push(format!("The backup of {at} {DOUBT}"));
+        warnings.push(doubt_warning(backup));
     }
     if let Some(unusable) = allowed.unusable(Some(backup)) {
         warnings.push(format!(
@@ -65,37 +70,35 @@ pub async fn backup(
     Ok(())
 }
 
-/// Reads older backups until it is clear whether they belong to the same Kubernetes cluster.
-async fn refuse_if_doubtful(
+/// Says that a backup is doubtful.
+pub fn doubt_warning(Backup { at, .. }: &Backup) -> String {
+    format!(
+        "The backup of {at} belongs to another Kubernetes cluster than those before it. etcd probably lost its data and began anew."
+    )
+}
+
+/// Reads older backups until it is clear whether they belong to the same Kubernetes cluster. If not, says what to do.
+async fn doubt(
     event: &Event,
     backup: &Backup,
     listing: &mut Listing<'_>,
-) -> Result<(), Error> {
-    let command = |backup: &Backup| {
-        let mut event = event.clone();
-        event.backup = Some(backup.id.clone());
-        event.command()
-    };
+) -> Result<Option<String>, Error> {
     let instead = loop {
         match listing.backups.doubt(backup) {
             Doubt::Unknown(older) => drop(listing.facts(&older.clone()).await?),
-            Doubt::No => return Ok(()),
+            Doubt::No => return Ok(None),
             Doubt::Yes(None) => break "There is no good backup of the earlier cluster.".to_owned(),
             Doubt::Yes(Some(earlier)) => {
-                let earlier = newest_of_same_cluster(earlier.clone(), listing).await?;
-                let (at, command) = (earlier.at, command(&earlier));
+                let Backup { at, id, .. } =
+                    newest_of_same_cluster(earlier.clone(), listing).await?;
+                let command = event.with_backup(&id).command();
                 break format!(
                     "To restore the last backup of the earlier cluster, from {at}:\n{command}"
                 );
             }
         }
     };
-    bail!(
-        BackupDoubtful,
-        "The backup of {} {DOUBT} {instead}\nTo restore the newest backup all the same:\n{}",
-        backup.at,
-        command(backup)
-    )
+    Ok(Some(format!("{} {instead}", doubt_warning(backup))))
 }
 
 /// The backup with the newest data of a Kubernetes cluster. Its last backup may be of a member that was cut off.
@@ -180,7 +183,7 @@ fn saved_by(id: &RestoreId, restores: &Record) -> Result<Vec<SnapshotId>, Error>
         bail!(
             NoBackup,
             "{id} has taken no snapshots of old volumes, so it can't be taken back. A restore takes them after it has \
-             terminated the masters, if there are old volumes."
+             terminated the masters, if there are old volumes. If a later restore has replaced it, name that one."
         );
     }
     Ok(saved)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_aws::backups::Listing;
 use etcd_backup_core::backup::Backup;
 use etcd_backup_core::bail;
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, clusters};
@@ -11,6 +12,7 @@ use etcd_backup_core::restore_event::Event;
 use etcd_backup_core::restore_record::{Record, Restore};
 use etcd_backup_core::text::list;
 
+use crate::choose::doubt_warning;
 use crate::decide::plan_outdated;
 
 const WARNING: &str = "The volumes are copied as they are. A member whose copy is older than the others may never serve. \
@@ -30,11 +32,8 @@ pub fn offer(event: &Event) -> String {
 }
 
 /// Chooses the snapshots to copy, unless a plan has done that. The newest one of `main` counts as the backup.
-pub fn choose(
-    restore: &mut Restore,
-    snapshots: &[Snapshot],
-    restores: &Record,
-) -> Result<(), Error> {
+pub fn choose(restore: &mut Restore, listing: &Listing, restores: &Record) -> Result<(), Error> {
+    let (snapshots, backups) = (&listing.snapshots, &listing.backups);
     if restore.copies.is_empty() {
         restore.copies = snapshot_of_each_member(&restore.event, snapshots, restores);
     }
@@ -48,6 +47,17 @@ pub fn choose(
         };
         of_main.extend(key.is_main().then(|| Backup::of_snapshot(snapshot)));
     }
+    // Somebody may have read them before.
+    if let Some(reasons) = backups
+        .filter(|backup| of_main.contains(backup))
+        .unusable(None)
+    {
+        restore.warnings.push(format!(
+            "These snapshots aren't good. To copy older ones, add \"at\":\n{reasons}"
+        ));
+    }
+    let doubtful = of_main.iter().find(|backup| backups.is_doubtful(backup));
+    restore.warnings.extend(doubtful.map(doubt_warning));
     restore.backup = of_main.into_iter().max_by_key(|backup| backup.at);
     Ok(())
 }

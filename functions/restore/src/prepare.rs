@@ -45,7 +45,7 @@ impl Runner<'_> {
             named => named,
         }?;
         if event.copy {
-            copy::choose(&mut restore, &listing.snapshots, &restores)?;
+            copy::choose(&mut restore, &listing, &restores)?;
         } else {
             let chosen = choose::backup(&event, &named, &mut listing, &mut restore).await;
             chosen.map_err(|error| offer_new_backup(error, &event, inventory))?;
@@ -168,15 +168,15 @@ impl Runner<'_> {
 
 /// The event of a restore, with the backup that its plan has chosen. There may be newer ones by now.
 fn event_to_choose_by(restore: &Restore, purpose: Purpose) -> Event {
-    let mut event = match purpose {
+    let event = match purpose {
         Purpose::Restores => restore.event.clone(),
         // The commands in the errors of a plan must change nothing, either.
         Purpose::Plan | Purpose::Check => restore.event.as_plan(),
     };
-    if let Some(planned) = &restore.backup {
-        (event.backup, event.at) = (Some(planned.id.clone()), None);
+    match &restore.backup {
+        Some(planned) => event.with_backup(&planned.id),
+        None => event,
     }
-    event
 }
 
 /// If there is no backup but the volumes still exist, says how to take one.

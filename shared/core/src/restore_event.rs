@@ -132,6 +132,15 @@ impl Event {
         }
     }
 
+    /// The event that asks for the same with exactly this backup.
+    pub fn with_backup(&self, id: &BackupId) -> Self {
+        Self {
+            backup: Some(id.clone()),
+            at: None,
+            ..self.clone()
+        }
+    }
+
     /// Whether it asks for the newest backup, and not for a certain one.
     pub fn wants_newest(&self) -> bool {
         self.at.is_none() && self.backup.is_none()

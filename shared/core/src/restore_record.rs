@@ -18,7 +18,7 @@ use crate::restore_event::{Action, Event};
 use crate::tags::{Tags, is_findable};
 
 /// The number of restores or plans that a record keeps.
-const RESTORES_KEPT: usize = 5;
+const RESTORES_KEPT: usize = 20;
 
 /// What a record is about. Each cluster has one of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
