@@ -197,6 +197,16 @@ def test_a_cluster_that_has_shrunk_since_the_backup(aws):
     assert any("No autoscaling group launches a master for main/b, main/c" in warning for warning in answer["warnings"])
     assert_runs_on(aws, cluster, new)
     assert not [id for id in old.values() if "k8s.io/etcd/main" in aws.ec2.tags[id]]
+    assert not [finding for finding in aws.invoke("audit", {})["findings"] if finding.get("etcd_cluster") == "main"]
+
+
+def test_a_warning_says_if_there_are_more_masters_than_known_members(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    cluster.update_by_kops(masters=3)
+    cluster.lose_volumes()
+    [warning] = plan(aws, cluster)["warnings"]
+    assert warning.endswith(f"\nkops update cluster --name {cluster.name} --yes")
 
 
 def test_the_zones_of_members_that_were_named_by_hand_are_known_without_volumes(aws):

@@ -62,6 +62,14 @@ impl Planner<'_> {
                 list(without_master)
             ));
         }
+        if zones::of_masters(groups).len() > zones.len() {
+            restore.warnings.push(format!(
+                "Only the etcd members {} are known, but there are more masters. To add members after the restore:\nkops update \
+                 cluster --name {} --yes",
+                list(zones.keys()),
+                event.cluster
+            ));
+        }
         for key in &members {
             let old = self.old_volumes(key);
             let zone = zones.get(&key.member).or(old.first().map(|old| &old.zone));

@@ -3,6 +3,7 @@
 use etcd_backup_core::ids::{ClusterName, MemberKey, RestoreId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::tags::{self, Tags};
+use itertools::Itertools;
 use serde_json::json;
 
 /// EC2 allows no more tags on a volume.
@@ -26,8 +27,12 @@ pub fn complete(
         }
     };
     let etcd = format!("{}{}", tags::ETCD, key.etcd_cluster);
-    let value = tags.get(&etcd).and_then(|value| value.split_once('/'));
-    let all_members = value.map_or(all_members, |(_, as_before)| as_before);
+    // If the members are the same as before, they keep their order, because DLM may look for this value.
+    let before = tags
+        .get(&etcd)
+        .and_then(|value| Some(value.split_once('/')?.1));
+    let same = before.filter(|before| before.split(',').sorted().join(",") == all_members);
+    let all_members = same.unwrap_or(all_members);
     let value = format!("{}/{all_members}", key.member);
     let owned = format!("{}{cluster}", tags::CLUSTER_OWNED);
     set(&mut tags, &etcd, &value);
