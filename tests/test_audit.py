@@ -261,6 +261,16 @@ def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, 
         aws.advance(days=1)
 
 
+def test_blank_volumes_stay_a_loss_although_nobody_has_read_their_snapshots(aws, backed_up):
+    backed_up.lose_volumes()
+    backed_up.update_by_kops()
+    for minutes in (1, 120):
+        aws.advance(minutes=minutes)
+        check_clusters(aws)
+        audit = aws.invoke("audit", {})
+        assert (kinds(audit), audit["orphaned_snapshots"]["count"]) == (["volume_missing"], 0)
+
+
 def test_everything_else_is_checked_if_dlm_answers_nonsense(aws, backed_up):
     backed_up.lose_volumes("main/b")
     aws.fail("dlm", "GetLifecyclePolicies", count=99, code="Unreadable", status=400)

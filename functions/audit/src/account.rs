@@ -19,6 +19,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::cluster::ClusterBackups;
+use crate::finding::{Finding, Kind};
 
 #[derive(Debug, Default)]
 pub struct Account {
@@ -237,7 +238,7 @@ impl<'a> Context<'a> {
     /// The snapshots that DLM will never delete.
     ///
     /// They may include snapshots of the masters' root volumes, because kops adds the role tag to these, too.
-    pub fn orphaned_snapshots(&self) -> OrphanedSnapshots {
+    pub fn orphaned_snapshots(&self, findings: &[Finding]) -> OrphanedSnapshots {
         let (account, settings) = (self.account, self.settings);
         let is_managed = |tags: &Tags| has_etcd_tag(tags) || settings.targets(tags);
         let managed: HashSet<_> = account
@@ -253,9 +254,10 @@ impl<'a> Context<'a> {
                 && !schedules.any(|schedule| schedule.name() == snapshot.schedule())
         };
         // After a loss, these are the backups.
-        let lost = self.clusters.values();
-        let lost = lost.filter(|cluster| cluster.exists(self.now) && !cluster.losses().is_empty());
-        let lost: BTreeSet<&ClusterName> = lost.map(|cluster| &cluster.name).collect();
+        let losses = findings
+            .iter()
+            .filter(|found| found.kind == Kind::VolumeMissing);
+        let lost = BTreeSet::from_iter(losses.flat_map(|found| &found.cluster));
         let is_needed = |tags: &Tags| {
             !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster))
         };

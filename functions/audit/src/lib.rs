@@ -158,8 +158,8 @@ impl Audit {
                 .map_or("ok", |finding| finding.severity.into()),
             alerted: false,
             clusters: clusters.collect(),
+            orphaned_snapshots: context.orphaned_snapshots(&findings),
             findings,
-            orphaned_snapshots: context.orphaned_snapshots(),
             unchecked: context.unchecked.clone(),
             text: String::new(),
         }

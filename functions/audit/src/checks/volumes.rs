@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::{Volume, VolumeState};
 use etcd_backup_core::corrections::{
     WrongTags, create_tags, keep_volume, remove_from_cluster, wrong_tags,
 };
-use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
+use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{Tags, owner};
@@ -78,29 +78,38 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
 
 /// Finds out whether blank volumes have taken the place of those with the data.
 fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
-    let of_main = |key: &&MemberKey| key.is_main();
     let etcd = &cluster.etcd;
-    let snapshots = etcd.snapshots.keys().filter(of_main);
-    let snapshots: Vec<_> = snapshots.flat_map(|key| &etcd.snapshots[key]).collect();
-    let verdicts = snapshots.iter().filter_map(|snapshot| {
-        let verdict = cluster.verdict(snapshot.id.as_str())?;
-        Some((&snapshot.volume_id, verdict))
-    });
-    let (good, damaged): (Vec<_>, Vec<_>) =
-        verdicts.partition(|(_, verdict)| matches!(verdict, Verdict::Good(_)));
-    // DLM takes snapshots of the blank volumes, too.
-    let is_blank = |volume: &VolumeId| {
-        damaged.iter().any(|(id, _)| *id == volume) && !good.iter().any(|(id, _)| *id == volume)
+    let volumes = etcd.volumes.iter().filter(|(key, _)| key.is_main());
+    let volumes = Vec::from_iter(volumes.flat_map(|(_, volumes)| volumes));
+    let snapshots = etcd.snapshots.iter().filter(|(key, _)| key.is_main());
+    let snapshots = Vec::from_iter(snapshots.flat_map(|(_, snapshots)| snapshots));
+    // DLM takes snapshots of blank volumes, too. So a volume that was checked counts as blank until one of them is good.
+    let is_blank = |volume: &&Volume| {
+        let own = snapshots
+            .iter()
+            .filter(|snapshot| snapshot.volume_id == volume.id);
+        let verdicts =
+            Vec::from_iter(own.filter_map(|snapshot| cluster.verdict(snapshot.id.as_str())));
+        let is_checked = cluster
+            .check
+            .is_some_and(|check| check.started_at > volume.created);
+        (is_checked || !verdicts.is_empty())
+            && !verdicts
+                .iter()
+                .any(|found| matches!(found, Verdict::Good(_)))
     };
-    let latest = snapshots
+    let blank = volumes
         .iter()
-        .filter(|snapshot| !is_blank(&snapshot.volume_id))
-        .max_by_key(|snapshot| snapshot.started)?;
-    let volumes = etcd.volumes.keys().filter(of_main);
-    let mut volumes = volumes.flat_map(|key| &etcd.volumes[key]);
+        .copied()
+        .filter(|volume| !volume.is_from_snapshot && is_blank(volume));
+    let blank = BTreeSet::from_iter(blank.map(|volume| &volume.id));
+    let with_data = snapshots
+        .iter()
+        .filter(|snapshot| !blank.contains(&snapshot.volume_id));
+    let latest = with_data.max_by_key(|snapshot| snapshot.started)?;
     let mut existing = context.account.volumes.iter();
-    let is_lost = !existing.any(|volume| volume.id == latest.volume_id)
-        && volumes.all(|volume| volume.created > latest.started)
+    let is_lost = volumes.iter().all(|volume| volume.created > latest.started)
+        && !existing.any(|volume| volume.id == latest.volume_id)
         && cluster.restored_at() < Some(latest.started);
     is_lost.then(|| {
         format!(
