@@ -159,6 +159,11 @@ def test_another_policy_for_the_same_volumes_prevents_a_second_one(aws):
     assert (answer["outcome"], answer["policy_id"], changes(answer)) == ("drifted", None, ["create dlm-policy"])
     assert policy.id in answer["warnings"][0]
 
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, State="DISABLED")
+    aws.advance(hours=23)
+    assert aws.invoke("converge", SCHEDULE)["policy_id"] is None
+    assert "nothing takes etcd snapshots" in aws.messages[-1]["subject"]
+
     # The warning says how to adopt it.
     plan = run_commands(aws, answer["warnings"][0])
     assert invoke_offered(aws, plan)["policy_id"] == only_policy(aws).id

@@ -95,10 +95,10 @@ fn wait_for_safe_state_store(context: &Context, finding: &mut Finding) {
 
 /// Another policy that takes snapshots of all etcd volumes.
 fn other_policy<'a>(context: &'a Context) -> Option<&'a Policy> {
-    let mut others = context.account.policies.enabled.iter();
+    let mut others = context.account.policies.others.iter();
     others.find(|policy| {
         let mut volumes = context.account.etcd_volumes();
-        volumes.all(|volume| policy.targets(&volume.tags))
+        policy.state == ENABLED && volumes.all(|volume| policy.targets(&volume.tags))
     })
 }
 

@@ -93,7 +93,7 @@ fn healthy(members: &str) -> Account {
     let mut account = Account {
         policies: Policies {
             ours: vec![policy],
-            enabled: vec![],
+            others: vec![],
         },
         snapshots,
         volumes,

@@ -80,7 +80,7 @@ fn nothing_takes_snapshots(invocation: &Invocation, settings: &Settings, answer:
             invocation.region, invocation.account
         ),
         text: format!(
-            "There is no DLM policy for etcd volumes. converge may not create it, because it would change something that \
+            "No DLM policy takes snapshots of etcd volumes. converge may not change that, because of something that \
              existed before.\n\n{}",
             answer.text
         ),

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use etcd_backup_aws::dlm::keep_or_adopt;
+use etcd_backup_aws::dlm::{Policy, keep_or_adopt};
 use serde::Serialize;
 
 use crate::desired::Desired;
@@ -82,11 +82,10 @@ pub const HOW_TO_ADOPT: &str = "If Terraform manages them, first remove them fro
 
 fn warnings(actual: &Actual) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(first) = actual.other_policies.first() {
+    for Policy { id, state, .. } in &actual.other_policies {
+        let advice = keep_or_adopt(&actual.region, id);
         warnings.push(format!(
-            "Other DLM policies already take snapshots of these volumes: {}. {}",
-            actual.other_policies.join(", "),
-            keep_or_adopt(&actual.region, first)
+            "There is another DLM policy for these volumes. Its state is {state}. {advice}"
         ));
     }
     let [ours, others @ ..] = &actual.dlm_policies[..] else {

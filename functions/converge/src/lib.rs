@@ -11,7 +11,7 @@ mod differences;
 #[cfg(test)]
 mod tests;
 
-use etcd_backup_aws::dlm::{self, Policy};
+use etcd_backup_aws::dlm::{self, ENABLED, Policy};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::iam::{self, Role};
 use etcd_backup_aws::{Aws, sns};
@@ -52,8 +52,8 @@ struct Actual {
     iam_policy: Option<Value>,
     /// The first one is ours. The others have the same tag or description.
     dlm_policies: Vec<Policy>,
-    /// If there is none of ours: the IDs of DLM policies that already take snapshots of etcd volumes.
-    other_policies: Vec<String>,
+    /// If there is none of ours: the DLM policies of other people for etcd volumes.
+    other_policies: Vec<Policy>,
 }
 
 /// Who looks after the snapshots of etcd volumes in this account.
@@ -61,7 +61,7 @@ struct Actual {
 enum Situation {
     /// converge does. A person has sent `apply` once, or it only has to create what is missing.
     Managed,
-    /// Resources with our names existed before, and would have to change. A person must send `apply`.
+    /// Resources with our names would have to change, or somebody else's policy is disabled. A person must send `apply`.
     NeedsConsent,
     /// Somebody else's DLM policy takes the snapshots. One of ours would double them.
     OtherPolicy,
@@ -111,10 +111,11 @@ fn situation(actual: &Actual, changes: &[Change]) -> Situation {
         Resource::IamAttachment => actual.attached_policies.is_empty(),
         _ => change.operation == Operation::Create,
     };
+    let others = &actual.other_policies;
     match actual.dlm_policies.first() {
         Some(policy) if policy.is_adopted() => Situation::Managed,
-        None if !actual.other_policies.is_empty() => Situation::OtherPolicy,
-        None if changes.iter().all(is_harmless) => Situation::Managed,
+        None if others.iter().any(|other| other.state == ENABLED) => Situation::OtherPolicy,
+        None if others.is_empty() && changes.iter().all(is_harmless) => Situation::Managed,
         _ => Situation::NeedsConsent,
     }
 }
@@ -126,21 +127,20 @@ async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Ac
         iam::policy_document(aws, iam_policy_arn),
         dlm::policies(aws),
     )?;
-    let enabled = policies.enabled.into_iter();
-    let others =
-        enabled.filter(|other| policies.ours.is_empty() && takes_etcd_snapshots(settings, other));
+    let mut other_policies = policies.others;
+    other_policies.retain(|other| policies.ours.is_empty() && is_for_etcd(settings, other));
     Ok(Actual {
         region: aws.region(),
         role,
         attached_policies,
         iam_policy,
-        other_policies: others.map(|policy| policy.id).collect(),
+        other_policies,
         dlm_policies: policies.ours,
     })
 }
 
 /// Whether a policy has a target tag that etcd volumes have.
-fn takes_etcd_snapshots(settings: &Settings, policy: &Policy) -> bool {
+fn is_for_etcd(settings: &Settings, policy: &Policy) -> bool {
     let prefixes = ["k8s.io/", tags::CLUSTER_OWNED];
     dlm::pairs(policy.details.target_tags()).iter().any(|tag| {
         settings.target_tags.contains(tag)

@@ -58,6 +58,14 @@ fn converged() -> Actual {
     }
 }
 
+fn other_policy() -> Policy {
+    let id = "policy-0b".to_owned();
+    Policy {
+        id,
+        ..converged().dlm_policies.remove(0)
+    }
+}
+
 /// The text of a plan after a change.
 fn plan(change: impl FnOnce(&mut Actual)) -> String {
     let mut actual = converged();
@@ -368,7 +376,7 @@ fn nothing_that_exists_is_changed_without_consent() {
             "somebody else's policy has the target tags",
             false,
             &[&no_dlm_policy, &|actual| {
-                actual.other_policies = vec!["policy-0b".to_owned()];
+                actual.other_policies = vec![other_policy()];
             }],
         ),
         (
@@ -420,12 +428,12 @@ fn without_consent_the_plan_says_how_to_go_on() {
     "#);
     insta::assert_snapshot!(plan(|actual| {
         actual.dlm_policies.clear();
-        actual.other_policies = vec!["policy-0b".to_owned()];
+        actual.other_policies = vec![other_policy()];
     }), @r#"
     To change:
       create dlm-policy "etcd data lifecycle policy"
 
-    Warning: Other DLM policies already take snapshots of these volumes: policy-0b. Keep policy-0b as it is, or let converge manage it. For that, give it the right description, and see what would change:
+    Warning: There is another DLM policy for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it. For that, give it the right description, and see what would change:
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && invoke converge '{"action":"plan"}'
     "#);
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use aws_config::retry::RetryConfig;
 use aws_sdk_dlm::types::{
-    GettablePolicyStateValues, LifecyclePolicy, LifecyclePolicySummary, PolicyDetails,
-    ResourceTypeValues, Schedule, SettablePolicyStateValues, Tag,
+    LifecyclePolicy, LifecyclePolicySummary, PolicyDetails, ResourceTypeValues, Schedule,
+    SettablePolicyStateValues, Tag,
 };
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
@@ -61,28 +61,27 @@ pub fn pairs(tags: &[Tag]) -> BTreeSet<(String, String)> {
 pub struct Policies {
     /// Those with our tag or our description. The first one is ours: the oldest with our tag, or else the oldest.
     pub ours: Vec<Policy>,
-    /// All that take snapshots of volumes now, whoever created them. They are only read if ours doesn't.
-    pub enabled: Vec<Policy>,
+    /// All other policies for volumes. They are only read if ours takes no snapshots.
+    pub others: Vec<Policy>,
 }
 
 pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
     let listed = aws.dlm().get_lifecycle_policies().send().await;
     let listed = listed.map_err(aws_error("dlm:GetLifecyclePolicies"))?;
-    let mut found = Policies::default();
-    for summary in listed.policies() {
+    let (ours, others): (Vec<_>, Vec<_>) = listed.policies().iter().partition(|summary| {
         let managed_by = summary.tags().and_then(|tags| tags.get(MANAGED_BY.0));
-        if is_ours(managed_by) || summary.description() == Some(DLM_POLICY_DESCRIPTION) {
-            found.ours.extend(policy(aws, summary).await?);
-        }
+        is_ours(managed_by) || summary.description() == Some(DLM_POLICY_DESCRIPTION)
+    });
+    let mut found = Policies::default();
+    for summary in ours {
+        found.ours.extend(policy(aws, summary).await?);
     }
     found
         .ours
         .sort_by_key(|policy| (!policy.is_adopted(), policy.created));
     if found.ours.first().is_none_or(|ours| ours.state != ENABLED) {
-        for summary in listed.policies() {
-            if summary.state() == Some(&GettablePolicyStateValues::Enabled) {
-                found.enabled.extend(policy(aws, summary).await?);
-            }
+        for summary in others {
+            found.others.extend(policy(aws, summary).await?);
         }
     }
     Ok(found)
