@@ -31,11 +31,6 @@ pub async fn continue_all(runner: Runner<'_>) -> Result<Value, Error> {
     });
     let is_check = |record: &Record| record.purpose == Purpose::Check;
     let (checks, restores): (Vec<_>, Vec<_>) = records.into_iter().partition(is_check);
-    let text = format!(
-        "Worked on {} restores or plans, and on {} checks.",
-        restores.len(),
-        checks.len()
-    );
     let run = async |mut record: Record| {
         if let Err(error) = runner.run(&mut record, Stage::Done).await {
             tracing::warn!("{}: {error}", record.cluster);
@@ -49,7 +44,7 @@ pub async fn continue_all(runner: Runner<'_>) -> Result<Value, Error> {
         }
     };
     join(restores, checks).await;
-    Ok(json!({"text": text}))
+    Ok(json!({"text": "Nothing more to do for now."}))
 }
 
 /// Begins a check of each cluster once a day after the daily snapshots, and as soon as `main` has new volumes.

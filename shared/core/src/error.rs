@@ -105,7 +105,7 @@ impl Error {
 pub fn other_places(cluster: &ClusterName) -> String {
     format!(
         "Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a volume \
-         of the etcd cluster main will do. Set the shell variable SNAPSHOT to its id. Then tag it, and plan its restore:\n\
+         of the etcd cluster main will do. Copy it to this Region and account, and set the shell variable SNAPSHOT to its id. Then tag it, and plan its restore:\n\
          aws ec2 create-tags --resources $SNAPSHOT --tags Key={CLUSTER},Value={cluster} && \
          invoke restore '{{\"cluster\":\"{cluster}\",\"action\":\"plan\",\"backup\":\"'$SNAPSHOT'\"}}'"
     )

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_core::backup::Verdict;
-use etcd_backup_core::cluster::{Volume, VolumeState};
+use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState};
 use etcd_backup_core::corrections::{
     WrongTags, create_tags, keep_volume, remove_from_cluster, wrong_tags,
 };
@@ -82,26 +82,10 @@ fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
     let volumes = etcd.volumes.iter().filter(|(key, _)| key.is_main());
     let volumes = Vec::from_iter(volumes.flat_map(|(_, volumes)| volumes));
     let snapshots = etcd.snapshots.iter().filter(|(key, _)| key.is_main());
-    let snapshots = Vec::from_iter(snapshots.flat_map(|(_, snapshots)| snapshots));
-    // DLM takes snapshots of blank volumes, too. So a volume that was checked counts as blank until one of them is good.
-    let is_blank = |volume: &&Volume| {
-        let own = snapshots
-            .iter()
-            .filter(|snapshot| snapshot.volume_id == volume.id);
-        let verdicts =
-            Vec::from_iter(own.filter_map(|snapshot| cluster.verdict(snapshot.id.as_str())));
-        let is_checked = cluster
-            .check
-            .is_some_and(|check| check.started_at > volume.created);
-        (is_checked || !verdicts.is_empty())
-            && !verdicts
-                .iter()
-                .any(|found| matches!(found, Verdict::Good(_)))
-    };
+    let snapshots = Vec::from_iter(snapshots.flat_map(|(_, all)| all).copied());
     let blank = volumes
         .iter()
-        .copied()
-        .filter(|volume| !volume.is_from_snapshot && is_blank(volume));
+        .filter(|volume| appears_blank(cluster, volume, &snapshots));
     let blank = BTreeSet::from_iter(blank.map(|volume| &volume.id));
     let with_data = snapshots
         .iter()
@@ -118,6 +102,26 @@ fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
             utc(latest.started)
         )
     })
+}
+
+/// Whether the snapshots of a volume don't show that it has data. DLM takes snapshots of blank volumes, too.
+fn appears_blank(cluster: &ClusterBackups, volume: &Volume, snapshots: &[&Snapshot]) -> bool {
+    let mut own = snapshots
+        .iter()
+        .filter(|found| found.volume_id == volume.id);
+    let verdicts = own
+        .clone()
+        .filter_map(|found| cluster.verdict(found.id.as_str()));
+    let verdicts = Vec::from_iter(verdicts);
+    if verdicts.is_empty() {
+        // The latest check has seen the volume, and only the next one can read its snapshots.
+        let checked_at = cluster.check.map(|check| check.started_at);
+        return checked_at > Some(volume.created)
+            && own.all(|found| checked_at < Some(found.started));
+    }
+    !verdicts
+        .iter()
+        .any(|found| matches!(found, Verdict::Good(_)))
 }
 
 /// What to do if an etcd cluster has lost most of its volumes.
