@@ -1062,10 +1062,14 @@ def test_a_volume_that_fails_is_created_again(aws, outcome):
     assert operations(aws).count("CreateVolume") == 4
 
 
-def test_a_stopped_restore_checks_the_masters_again_before_it_goes_on(aws):
+@pytest.mark.parametrize("stage", ["creating_volumes", "replacing_masters"])
+def test_a_stopped_restore_checks_the_masters_again_before_it_goes_on(aws, stage):
     cluster = aws.cluster(masters=1)
     cluster.back_up()
-    aws.next_volumes = ["error"]
+    if stage == "creating_volumes":
+        aws.next_volumes = ["error"]
+    else:
+        aws.fail("ec2", "CreateTags", code="UnauthorizedOperation", status=403)
     problem_of(aws, {"cluster": cluster.name})
     suspend_group(aws, cluster)
     run_commands(aws, problem_of(aws, {"cluster": cluster.name}))

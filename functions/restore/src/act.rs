@@ -82,7 +82,7 @@ impl Runner<'_> {
             };
             let tags = tags::at_creation(&new.tags, &restore.id, self.settings);
             match ec2::create_volume(self.aws, new, &member.zone, encryption, &tags).await {
-                Ok(id) => (new.id, new.created_at) = (Some(id), Some(Timestamp::now())),
+                Ok(id) => (new.id, new.changed_at) = (Some(id), Timestamp::now()),
                 // EC2 refuses an initialization rate if the account's quota for it is used up. The next step creates the
                 // volume without it.
                 Err(error) if !error.is_transient && new.initialization_rate.is_some() => {
@@ -195,7 +195,7 @@ fn replace_failed(restore: &mut Restore, failed: &BTreeSet<MemberKey>) -> Error 
         restore.revision = restore.revision.max(now);
     }
     let message = format!(
-        "The new volumes of {} have failed or no longer exist. Usually, the function isn't allowed to use their KMS key. \
+        "The new volumes of {} or their snapshots have failed or no longer exist. Usually, the function isn't allowed to use their KMS key. \
          Check the key's policy and the stack's parameter KmsKeyArns. Then go on with this restore to create new volumes.",
         list(failed)
     );

@@ -77,7 +77,7 @@ impl Planner<'_> {
             let replacement = Replacement {
                 zone: zone.cloned().unwrap_or_default(),
                 old: old.iter().map(|old| old.id.clone()).collect(),
-                new: gets_volume.then(|| self.new_volume(restore, key, &with_master)),
+                new: gets_volume.then(|| self.new_volume(restore, key, &with_master, now)),
             };
             restore.members.insert(key.clone(), replacement);
         }
@@ -175,7 +175,13 @@ impl Planner<'_> {
     }
 
     /// A member's new volume is like the old one. If that is lost, its snapshot shows its size and its tags.
-    fn new_volume(&self, restore: &Restore, key: &MemberKey, all: &[&MemberKey]) -> NewVolume {
+    fn new_volume(
+        &self,
+        restore: &Restore,
+        key: &MemberKey,
+        all: &[&MemberKey],
+        now: Timestamp,
+    ) -> NewVolume {
         let mut tags = Tags::new();
         let mut kind = VolumeKind {
             volume_type: "gp3".to_owned(),
@@ -199,7 +205,7 @@ impl Planner<'_> {
             tags: tags::complete(tags, &restore.event.cluster, key, &peers, self.settings),
             initialization_rate: Some(INITIALIZATION_RATE),
             client_token: Uuid::new_v4(),
-            created_at: None,
+            changed_at: now,
         }
     }
 

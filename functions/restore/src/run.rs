@@ -76,63 +76,68 @@ impl<'a> Runner<'a> {
     pub async fn run(self, record: &mut Record, last_stage: Stage) -> Result<(), Error> {
         while !self.time_left().is_zero() {
             let step = Box::pin(self.take_step(record, last_stage));
-            match timeout(self.time_left(), step).await {
-                Ok(Ok(Break(()))) => return Ok(()),
-                Ok(Ok(Continue(()))) | Err(_) => {}
-                Ok(Err(error)) if error.is_transient => self.note_failure(record, error).await,
-                Ok(Err(error)) => {
-                    self.hand_over(record, Some(error.clone())).await?;
+            let Ok(result) = timeout(self.time_left(), step).await else {
+                break;
+            };
+            match result {
+                Ok(Break(())) => return Ok(()),
+                Ok(Continue(())) => {}
+                Err(error) if error.is_transient => self.note_failure(record, error).await,
+                Err(error) => {
+                    latest(record).problem = Some(error.clone());
+                    self.unlock(record).await?;
                     self.announce(record, "has a problem").await;
                     return Err(error);
                 }
             }
+            if !latest(record).is_unfinished() {
+                self.announce(record, "is done").await;
+                return Ok(());
+            }
             self.announce_if_overdue(record).await;
             sleep(PAUSE.min(self.time_left())).await;
         }
-        Ok(self.hand_over(record, None).await?)
+        Ok(self.unlock(record).await?)
     }
 
-    /// Decides and takes one step. Breaks if this invocation has nothing more to do.
+    /// Decides and takes one step. Breaks if another invocation has taken over, or should.
     async fn take_step(
         self,
         record: &mut Record,
         last_stage: Stage,
     ) -> Result<ControlFlow<()>, Error> {
-        let (mut restore, purpose) = (latest(record).clone(), record.purpose);
-        // If the record could not be saved at the end, the loop comes here again. A plan must never go further.
-        if !restore.is_unfinished() {
-            return self.end(record).await;
-        }
-        let inventory = Inventory::read(self.aws, &restore).await?;
-        let step = next(&restore, &inventory, self.settings, Timestamp::now())?;
+        let restore = latest(record);
+        let inventory = Inventory::read(self.aws, restore).await?;
+        let step = next(restore, &inventory, self.settings, Timestamp::now())?;
         tracing::info!(restore = %restore.id, ?step, "next step");
+        let has_chosen_masters = restore.masters.is_some();
+        if restore.problem.is_some() && !has_chosen_masters {
+            // The masters and their groups may have changed while the restore was stopped.
+            self.check_masters(restore, &inventory).await?;
+        }
+        restore.problem = None;
         let stage = step.stage().unwrap_or(restore.stage);
         if stage > last_stage {
-            self.hand_over(record, None).await?;
+            self.unlock(record).await?;
             return Ok(Break(()));
         }
-        // The masters and their groups may have changed while the restore was stopped.
-        if restore.problem.take().is_some() && restore.masters.is_none() {
-            self.check_masters(&restore, &inventory).await?;
-        }
         restore.begin(stage, Timestamp::now());
-        *latest(record) = restore.clone();
 
-        let act = self.act(step, &mut restore, &inventory, purpose);
+        // The step works on a copy, because the record is saved before it and during it.
+        let mut changed = restore.clone();
+        let act = self.act(step, &mut changed, &inventory, record.purpose);
         let Some(result) = self.while_locked(record, act).await? else {
             return Ok(Break(()));
         };
         if result.is_ok() {
-            restore.failing = None;
+            changed.failing = None;
         }
         // Even if the step has failed, some of its volumes may exist.
-        let has_changed = *latest(record) != restore;
-        *latest(record) = restore;
-        if !latest(record).is_unfinished() {
-            return self.end(record).await;
-        }
-        if has_changed {
-            self.save(record).await?;
+        if changed != *latest(record) {
+            *latest(record) = changed;
+            if !self.save(record).await? {
+                return Ok(Break(()));
+            }
         }
         result.map(Continue)
     }
@@ -155,19 +160,9 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// Saves a plan that is ready, or a restore that is done.
-    async fn end(self, record: &mut Record) -> Result<ControlFlow<()>, Error> {
-        record.locked_until = None;
-        if self.save(record).await? {
-            self.announce(record, "is done").await;
-        }
-        Ok(Break(()))
-    }
-
-    /// Lets another invocation continue: soon, or if there is a problem, as soon as a person has solved it.
-    async fn hand_over(self, record: &mut Record, problem: Option<Error>) -> Result<(), AwsError> {
+    /// Lets another invocation continue at once.
+    async fn unlock(self, record: &mut Record) -> Result<(), AwsError> {
         record.locked_until = Some(Timestamp::now());
-        latest(record).problem = problem;
         self.save(record).await.map(drop)
     }
 

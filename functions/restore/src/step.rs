@@ -18,7 +18,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::inventory::Inventory;
 use crate::refuse::check_duplicates;
 
-/// EC2 may not show a new volume at once. If it isn't shown after this time, it no longer exists.
+/// EC2 may not show a new volume or snapshot at once. If it isn't shown after this time, it no longer exists.
 const SHOWN_AFTER: SignedDuration = SignedDuration::from_mins(5);
 /// After this time, the restore is done if a quorum has its volumes. The other zones probably have no capacity.
 const WAIT_FOR_LAST: SignedDuration = SignedDuration::from_mins(10);
@@ -121,7 +121,12 @@ fn create_volumes(restore: &Restore, inventory: &Inventory, now: Timestamp) -> O
 
 /// The next step until no master uses or finds an old volume, and there is a way back.
 fn replace_masters(restore: &Restore, inventory: &Inventory, now: Timestamp) -> Option<Step> {
-    if let Some(unnamed) = inventory.ids_where(restore.new_volumes(), |new| !has_name(new)) {
+    // There may be no room for a name.
+    let named = restore
+        .planned_volumes()
+        .filter(|(_, new)| new.tags.contains_key(NAME));
+    let named = named.flat_map(|(_, new)| &new.id);
+    if let Some(unnamed) = inventory.ids_where(named, |new| !has_name(new)) {
         return Some(Step::AddName(unnamed));
     }
     if let Some(found) = inventory.ids_where(restore.old_volumes(), |old| restore.masters_find(old))
@@ -211,15 +216,16 @@ fn members_where(
     (!keys.is_empty()).then_some(keys)
 }
 
-/// Whether a new volume or its snapshot has failed, or the volume no longer exists.
+/// Whether a new volume or its snapshot has failed or no longer exists.
 fn has_failed(new: &NewVolume, inventory: &Inventory, now: Timestamp) -> bool {
-    let Some(id) = &new.id else {
-        let mut snapshots = inventory.snapshots.iter();
-        let own = snapshots.find(|snapshot| Some(&snapshot.id) == new.snapshot.as_ref());
-        return own.is_some_and(|snapshot| snapshot.state == SnapshotState::Error);
+    let mut snapshots = inventory.snapshots.iter();
+    let has_error = match &new.id {
+        Some(id) => inventory
+            .volume(id)
+            .map(|volume| volume.state == VolumeState::Error),
+        None => snapshots
+            .find(|snapshot| Some(&snapshot.id) == new.snapshot.as_ref())
+            .map(|snapshot| snapshot.state == SnapshotState::Error),
     };
-    match inventory.volume(id) {
-        Some(volume) => volume.state == VolumeState::Error,
-        None => new.created_at < Some(now - SHOWN_AFTER),
-    }
+    has_error.unwrap_or(now > new.changed_at + SHOWN_AFTER)
 }

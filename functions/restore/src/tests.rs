@@ -73,7 +73,7 @@ impl Restoring {
                     tags: tags(member),
                     initialization_rate: None,
                     client_token: Uuid::nil(),
-                    created_at: None,
+                    changed_at: now,
                 }),
             };
             let members = &mut restoring.restore.members;
@@ -176,7 +176,7 @@ impl Restoring {
                 for key in members {
                     let id = format!("new-{}", key.member);
                     let new = self.new_volume(&key);
-                    (new.id, new.created_at) = (Some(id.as_str().into()), Some(now));
+                    (new.id, new.changed_at) = (Some(id.as_str().into()), now);
                     let state = VolumeState::Creating;
                     let new = Volume {
                         state,
@@ -288,6 +288,13 @@ fn unexpected_changes_lead_to_another_step() {
     insta::assert_snapshot!(instead_of("add name", state("new-a", VolumeState::Creating)), @"wait: EC2 has created 2 of 3 new volumes");
     insta::assert_snapshot!(instead_of("add name", state("new-a", VolumeState::Error)), @"report failed main/a");
     insta::assert_snapshot!(instead_of("create", |r| r.inventory.snapshots[0].state = SnapshotState::Error), @"report failed main/a");
+    insta::assert_snapshot!(instead_of("create", |r| {
+        r.inventory.snapshots.remove(0);
+        r.now += 6.minutes();
+    }), @"report failed main/a");
+    insta::assert_snapshot!(instead_of("add name", |r| {
+        r.new_volume(&MemberKey::new("main", "a")).tags.remove("Name");
+    }), @"add name new-b new-c");
     // EC2 may not show a new volume at once. After five minutes, the volume no longer exists.
     let not_shown_for = |minutes: i64| {
         move |r: &mut Restoring| {

@@ -15,6 +15,7 @@ use etcd_data::ReadError;
 use etcd_data::database::{Database, write_database};
 use etcd_data::member::{NewCluster, Node};
 use futures::future::join_all;
+use jiff::Timestamp;
 use tokio::task::spawn_blocking;
 
 use crate::nodes::Nodes;
@@ -39,12 +40,12 @@ impl Runner<'_> {
         // If one fails, the others needn't be written again.
         let mut result = Ok(());
         for (key, snapshot) in join_all(snapshots).await {
-            let new = restore
-                .members
-                .get_mut(key)
-                .and_then(|member| member.new.as_mut());
+            let member = restore.members.get_mut(key);
+            let new = member
+                .and_then(|member| member.new.as_mut())
+                .expect("it gets a volume");
             match snapshot {
-                Ok(snapshot) => new.expect("it gets a volume").snapshot = Some(snapshot),
+                Ok(id) => (new.snapshot, new.changed_at) = (Some(id), Timestamp::now()),
                 Err(error) => result = Err(error.into()),
             }
         }

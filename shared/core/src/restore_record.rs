@@ -319,5 +319,6 @@ pub struct NewVolume {
     pub initialization_rate: Option<i32>,
     /// EC2 returns the same volume for the same token, however often the call is repeated.
     pub client_token: Uuid,
-    pub created_at: Option<Timestamp>,
+    /// When it or its snapshot was last asked for. EC2 may not show them at once.
+    pub changed_at: Timestamp,
 }
