@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
 use etcd_backup_aws::{Aws, dlm, iam};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::Settings;
-use tokio::time::sleep;
 
 use crate::desired::{Desired, IAM_POLICY_NAME};
 use crate::differences::{Change, Operation, Resource};
 
 /// DLM may need up to two minutes before it can assume a new role.
-const ATTEMPTS_MAX: usize = 25;
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSES: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(5))
+    .with_max_times(24);
 
 /// Makes the changes and returns the ID of the DLM policy. Every step can be repeated.
 ///
@@ -80,14 +81,7 @@ async fn write_dlm_policy(
 async fn retry<T, Call: Future<Output = Result<T, AwsError>>>(
     call: impl Fn() -> Call,
 ) -> Result<T, AwsError> {
-    for _ in 1..ATTEMPTS_MAX {
-        match call().await {
-            Err(error) if error.is("InvalidRequestException") || error.is("NoSuchEntity") => {
-                tracing::info!("trying again: {error}");
-                sleep(PAUSE).await;
-            }
-            answer => return answer,
-        }
-    }
-    call().await
+    let is_too_early =
+        |error: &AwsError| error.is("InvalidRequestException") || error.is("NoSuchEntity");
+    call.retry(PAUSES).when(is_too_early).await
 }

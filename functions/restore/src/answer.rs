@@ -234,11 +234,12 @@ impl Report<'_> {
     fn progress(&self) -> String {
         let restore = self.restore;
         let mut text = match restore.stage {
-            Stage::Reading => {
-                "\nNow: reading the backup, or waiting until EC2 has completed it".to_owned()
-            }
-            stage => format!("\nNow: {}", <&str>::from(stage).replace('_', " ")),
-        };
+            Stage::CreatingVolumes => "\nNow: creating volumes",
+            Stage::ReplacingMasters => "\nNow: replacing masters",
+            Stage::StartingEtcd => "\nNow: starting etcd",
+            _ => "\nNow: reading the backup, or waiting until EC2 has completed it",
+        }
+        .to_owned();
         text.extend(self.waits_for.iter().map(|what| format!(", {what}")));
         if let Some((since, error)) = restore.long_failure(self.now) {
             text += &format!("\nSince {}, AWS has refused this: {error}", utc(*since));

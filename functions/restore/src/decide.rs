@@ -16,7 +16,7 @@ const PLAN_EXPIRES_AFTER: SignedDuration = SignedDuration::from_hours(24);
 pub enum Decision<'a> {
     /// Return the state of this restore.
     Answer(&'a Restore),
-    /// Continue this restore or plan, which is the latest.
+    /// Continue this restore or plan, which is the latest, unless another invocation works on it.
     Continue(&'a Restore),
     /// Begin this restore or plan.
     Start(Box<Restore>),
@@ -40,7 +40,7 @@ pub fn restore<'a>(
         None => restore.event == *event,
     };
     if let Some(same) = unfinished.filter(is_same) {
-        return Ok(continue_unless_locked(same, restores, now));
+        return Ok(Decision::Continue(same));
     }
     let Some(id) = &event.restore_id else {
         if let Some(unfinished) = unfinished {
@@ -79,9 +79,7 @@ pub fn plan<'a>(event: &Event, plan: &'a Record, now: Timestamp) -> Decision<'a>
         ..event.clone()
     };
     match plan.latest() {
-        Some(same) if same.is_unfinished() && same.event == event => {
-            continue_unless_locked(same, plan, now)
-        }
+        Some(same) if same.is_unfinished() && same.event == event => Decision::Continue(same),
         _ => Decision::Start(Restore::new(event, now).into()),
     }
 }
@@ -107,19 +105,7 @@ pub fn status<'a>(
     }
 }
 
-fn continue_unless_locked<'a>(same: &'a Restore, record: &Record, now: Timestamp) -> Decision<'a> {
-    if record.is_locked(now) {
-        Decision::Answer(same)
-    } else {
-        Decision::Continue(same)
-    }
-}
-
 /// Turns a plan into a restore of the same backup. Everything else is planned again, because the cluster may have changed.
-///
-/// # Errors
-///
-/// If the plan isn't ready, has a problem or is outdated.
 pub fn carry_out(planned: &Restore, restores: &Record, now: Timestamp) -> Result<Restore, Error> {
     if let Some(problem) = &planned.problem {
         return Err(problem.clone());

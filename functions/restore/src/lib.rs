@@ -3,9 +3,8 @@
 //! [`decide`] says what an event means, given earlier restores. [`run`] carries a restore out: it reads the state in AWS, lets
 //! [`step`] decide the next step, takes it with [`act`], and starts again.
 //!
-//! The first step is [`prepare`]: it chooses and reads a backup with [`choose`], plans with [`plan`] which members get new
-//! volumes, and finds obstacles with [`refuse`]. A plan ends there. The next step is [`write`], unless the event asks for a
-//! [`copy`].
+//! The first step is [`prepare`]: it reads a backup with [`choose`], gives members new volumes with [`plan`], and finds
+//! obstacles with [`refuse`]. A plan ends there. A restore goes on with [`write`], unless the event asks for a [`copy`].
 //!
 //! A schedule invokes the function every minute and goes on from there. It also plans a restore of every cluster once a day,
 //! which is the check of its backups.
@@ -163,10 +162,11 @@ async fn plan_or_restore(
                 decide::restore(event, &restores, &plans, now)?,
                 restores.clone(),
             ),
-            _ => (decide::plan(event, &plans, now), plans.clone()),
+            Purpose::Plan | Purpose::Check => (decide::plan(event, &plans, now), plans.clone()),
         };
         let id = match decision {
             Decision::Answer(restore) => restore.id.clone(),
+            Decision::Continue(restore) if record.is_locked(now) => restore.id.clone(),
             Decision::Continue(restore) => {
                 runner.run(&mut record, last_stage).await?;
                 // Another invocation may have taken over.
@@ -174,8 +174,10 @@ async fn plan_or_restore(
                 restore.id.clone()
             }
             Decision::Start(mut restore) => {
+                // The id may be that of a plan, which is no sign of a broken schedule.
                 last_stage = Stage::CreatingVolumes;
                 // Nothing is written before the restore is possible, unless that takes too long to find out.
+                // Then it is the first step of the loop.
                 let prepare = async {
                     let inventory = Inventory::read(runner.aws, &restore).await?;
                     runner.prepare(&mut restore, &inventory, purpose).await

@@ -140,7 +140,7 @@ impl Planner<'_> {
         volumes.any(|volume| {
             is_findable(&restore.event.cluster, &key.etcd_cluster, &volume.tags)
                 && volume.state != VolumeState::Error
-                && (zones.is_empty() || zones.contains(&volume.zone.as_str()))
+                && zones.contains(&volume.zone.as_str())
                 && !self.is_blank(key, volume, restore)
         })
     }

@@ -107,14 +107,19 @@ impl Runner<'_> {
         )
     }
 
-    /// Checks that the masters can be replaced.
+    /// Checks that the masters can be replaced without losing a volume.
     pub async fn check_masters(
         self,
         restore: &Restore,
         inventory: &Inventory,
     ) -> Result<(), Error> {
+        refuse::check_duplicates(restore, inventory, self.settings)?;
+        refuse::check_attachments(restore, inventory)?;
         let protected = masters::protected(self.aws, &inventory.masters).await?;
-        refuse::check(restore, inventory, &protected, self.settings)?;
+        let obstacles = refuse::obstacles(inventory, &protected);
+        if !obstacles.is_empty() {
+            bail!(MasterNotReplaceable, "{}", obstacles.join("\n"));
+        }
         let ids = inventory.masters.keys().cloned().collect();
         if !inventory.masters.is_empty() && !masters::may_terminate(self.aws, &ids).await? {
             bail!(

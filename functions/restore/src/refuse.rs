@@ -16,22 +16,6 @@ use crate::inventory::Inventory;
 /// Auto Scaling replaces a master only if none of these processes is suspended.
 const REPLACING_PROCESSES: [&str; 4] = ["Launch", "Terminate", "HealthCheck", "ReplaceUnhealthy"];
 
-/// Checks that the masters can be replaced without losing a volume. `protected` masters can't be terminated.
-pub fn check(
-    restore: &Restore,
-    inventory: &Inventory,
-    protected: &BTreeSet<InstanceId>,
-    settings: &Settings,
-) -> Result<(), Error> {
-    check_duplicates(restore, inventory, settings)?;
-    check_attachments(restore, inventory)?;
-    let obstacles = obstacles(inventory, protected);
-    if !obstacles.is_empty() {
-        bail!(MasterNotReplaceable, "{}", obstacles.join("\n"));
-    }
-    Ok(())
-}
-
 /// Checks that masters only find volumes of this restore for the restored etcd clusters.
 pub fn check_duplicates(
     restore: &Restore,
@@ -97,7 +81,7 @@ fn duplicate(
 }
 
 /// Checks that no etcd volume is deleted with its instance, and that only masters have the volumes of the restore.
-fn check_attachments(restore: &Restore, inventory: &Inventory) -> Result<(), Error> {
+pub fn check_attachments(restore: &Restore, inventory: &Inventory) -> Result<(), Error> {
     let region = &inventory.region;
     for volume in &inventory.volumes {
         let is_of_restore = restore.has_volume(&volume.id);
@@ -124,8 +108,8 @@ fn check_attachments(restore: &Restore, inventory: &Inventory) -> Result<(), Err
     Ok(())
 }
 
-/// Finds everything that would keep autoscaling groups from replacing the masters.
-fn obstacles(inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<String> {
+/// Finds everything that would keep autoscaling groups from replacing the masters. `protected` masters can't be terminated.
+pub fn obstacles(inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<String> {
     let region = &inventory.region;
     let mut obstacles = Vec::new();
     if !inventory.groups.iter().any(|group| group.runs_etcd) {

@@ -74,10 +74,10 @@ async fn add_due_checks(
             continue;
         }
         let check = Restore::new(Event::new(Action::Restore, &cluster), now);
-        let mut record = match records.iter().position(|record| is(record, Purpose::Check)) {
-            Some(index) => records.remove(index),
-            None => Record::new(cluster, Purpose::Check),
-        };
+        let earlier = records
+            .extract_if(.., |record| is(record, Purpose::Check))
+            .next();
+        let mut record = earlier.unwrap_or(Record::new(cluster, Purpose::Check));
         record.add(check, now);
         records.push(record);
     }

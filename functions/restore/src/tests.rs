@@ -357,27 +357,25 @@ fn what_an_event_means() {
         restore.id = "r-1".into();
         restore
     };
-    let decide =
-        |event: &Event, stages: &[(Stage, &str)], locked_until: Option<&str>, now: &str| {
-            let mut restores = Record::new(CLUSTER.into(), Purpose::Restores);
-            restores.locked_until = locked_until.map(time);
-            if !stages.is_empty() {
-                restores.restores.push(restore(stages));
+    let decide = |event: &Event, stages: &[(Stage, &str)], now: &str| {
+        let mut restores = Record::new(CLUSTER.into(), Purpose::Restores);
+        if !stages.is_empty() {
+            restores.restores.push(restore(stages));
+        }
+        let mut plan = Record::new(CLUSTER.into(), Purpose::Plan);
+        let mut planned = restore(&[(Stage::Planned, "07:00")]);
+        planned.id = "r-plan".into();
+        plan.restores.push(planned);
+        match decide::restore(event, &restores, &plan, time(now)) {
+            Ok(Decision::Answer(restore)) => format!("answer {}", restore.id),
+            Ok(Decision::Continue(_)) => "continue".to_owned(),
+            Ok(Decision::Start(restore)) if restore.id == "r-plan".into() => {
+                "carry out the plan".to_owned()
             }
-            let mut plan = Record::new(CLUSTER.into(), Purpose::Plan);
-            let mut planned = restore(&[(Stage::Planned, "07:00")]);
-            planned.id = "r-plan".into();
-            plan.restores.push(planned);
-            match decide::restore(event, &restores, &plan, time(now)) {
-                Ok(Decision::Answer(restore)) => format!("answer {}", restore.id),
-                Ok(Decision::Continue(_)) => "continue".to_owned(),
-                Ok(Decision::Start(restore)) if restore.id == "r-plan".into() => {
-                    "carry out the plan".to_owned()
-                }
-                Ok(Decision::Start(_)) => "start".to_owned(),
-                Err(error) => error.name().to_owned(),
-            }
-        };
+            Ok(Decision::Start(_)) => "start".to_owned(),
+            Err(error) => error.name().to_owned(),
+        }
+    };
     let other = Event {
         copy: true,
         ..plain.clone()
@@ -386,31 +384,29 @@ fn what_an_event_means() {
     let unfinished = [(Stage::CreatingVolumes, "07:10")];
     let done = [(Stage::CreatingVolumes, "06:40"), (Stage::Done, "06:50")];
     let later = [(Stage::CreatingVolumes, "07:10"), (Stage::Done, "07:20")];
-    for (event, stages, locked_until, now, expected) in [
-        (&plain, &[][..], None, "07:30", "start"),
-        (&plain, &unfinished, None, "07:30", "continue"),
-        (&plain, &unfinished, Some("07:31"), "07:30", "answer r-1"),
-        (&other, &unfinished, None, "07:30", "RestoreInProgress"),
+    for (event, stages, now, expected) in [
+        (&plain, &[][..], "07:30", "start"),
+        (&plain, &unfinished, "07:30", "continue"),
+        (&other, &unfinished, "07:30", "RestoreInProgress"),
         // A retry of the AWS CLI.
-        (&plain, &done, None, "07:50", "answer r-1"),
-        (&plain, &done, None, "07:51", "start"),
-        (&other, &done, None, "07:30", "start"),
-        (&by_id("r-1"), &unfinished, None, "07:30", "continue"),
-        (&by_id("r-1"), &done, None, "09:30", "answer r-1"),
-        (&by_id("r-plan"), &done, None, "07:30", "carry out the plan"),
+        (&plain, &done, "07:50", "answer r-1"),
+        (&plain, &done, "07:51", "start"),
+        (&other, &done, "07:30", "start"),
+        (&by_id("r-1"), &unfinished, "07:30", "continue"),
+        (&by_id("r-1"), &done, "09:30", "answer r-1"),
+        (&by_id("r-plan"), &done, "07:30", "carry out the plan"),
         // So there is no dead end.
         (
             &by_id("r-plan"),
             &[(Stage::StartingEtcd, "06:50")],
-            None,
             "07:30",
             "carry out the plan",
         ),
-        (&by_id("r-plan"), &later, None, "07:30", "PlanOutdated"),
-        (&by_id("r-2"), &done, None, "07:30", "RestoreNotFound"),
+        (&by_id("r-plan"), &later, "07:30", "PlanOutdated"),
+        (&by_id("r-2"), &done, "07:30", "RestoreNotFound"),
     ] {
         assert_eq!(
-            decide(event, stages, locked_until, now),
+            decide(event, stages, now),
             expected,
             "{event:?} {stages:?} {now}"
         );

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
 use std::sync::Arc;
 
 use etcd_backup_aws::backups::Listing;
@@ -30,8 +29,18 @@ impl Runner<'_> {
         members: &BTreeSet<MemberKey>,
     ) -> Result<(), Error> {
         let source = self.chosen_database(restore).await?;
-        let (main, nodes) = new_database(Some(source), restore.revision).await?;
-        let (empty, _) = new_database(None, restore.revision).await?;
+        let revision = restore.revision;
+        let written = spawn_blocking(move || -> Result<_, ReadError> {
+            let (main, empty) = (tempfile::tempfile()?, tempfile::tempfile()?);
+            write_database(Some(&source), revision, &main)?;
+            write_database(None, revision, &empty)?;
+            Ok((Arc::new(main), Arc::new(empty), Nodes::read(&source)?))
+        });
+        let (main, empty, nodes) = match written.await {
+            Ok(Ok(written)) => written,
+            Ok(Err(error)) => bail!(VolumeFailed, "The new data can't be written: {error}"),
+            Err(panic) => bail!(VolumeFailed, "The new data can't be written: {panic}"),
+        };
         restore.repairs = nodes.repairs(self.aws, &restore.event.cluster).await?;
         let snapshots = members.iter().map(async |key| {
             let database = if key.is_main() { &main } else { &empty };
@@ -95,25 +104,5 @@ impl Runner<'_> {
             new.write_volume(index, size_gib.unsigned_abs().into(), &database, send)
         })
         .await
-    }
-}
-
-/// Writes the database of new members to a file. Without a source, it is empty. Also returns the nodes that it has.
-async fn new_database(
-    source: Option<Database>,
-    revision: u64,
-) -> Result<(Arc<File>, Nodes), Error> {
-    let written = spawn_blocking(move || -> Result<_, ReadError> {
-        let file = tempfile::tempfile()?;
-        write_database(source.as_ref(), revision, &file)?;
-        let nodes = source.as_ref().map(Nodes::read).transpose()?;
-        Ok((Arc::new(file), nodes.unwrap_or_default()))
-    });
-    match written
-        .await
-        .unwrap_or_else(|panic| Err(io::Error::from(panic).into()))
-    {
-        Ok(written) => Ok(written),
-        Err(error) => bail!(VolumeFailed, "The new data can't be written: {error}"),
     }
 }

@@ -27,8 +27,7 @@ pub fn of_masters(groups: &[MasterGroup]) -> Vec<&str> {
 ///
 /// # Errors
 ///
-/// If the event names a member or a zone that doesn't exist, or if
-/// there are no autoscaling groups to choose from.
+/// If the event names a member or a zone that doesn't exist, or if there are no autoscaling groups to choose from.
 pub fn assign(
     members: &BTreeSet<SmolStr>,
     requested: &BTreeMap<String, String>,
@@ -36,6 +35,20 @@ pub fn assign(
     groups: &[MasterGroup],
 ) -> Result<BTreeMap<SmolStr, String>, Error> {
     let masters = of_masters(groups);
+    if masters.is_empty() {
+        let is_known = |name: &SmolStr| old.contains_key(name) || requested.contains_key(&**name);
+        if members.iter().all(is_known) {
+            // The restore is refused later, because nothing would launch masters.
+            return Ok(BTreeMap::new());
+        }
+        let mut examples = members.iter().map(|name| format!("\"{name}\":\"<zone>\""));
+        bail!(
+            ZoneUnknown,
+            "The cluster has neither etcd volumes nor autoscaling groups of masters, so it is unknown in which availability \
+             zones its masters run. Create the groups with kops, or add \"zones\":{{{}}} to the event.",
+            examples.join(",")
+        );
+    }
     let mut free = masters.clone();
     let mut zones = BTreeMap::new();
     for (name, zone) in requested {
@@ -47,30 +60,15 @@ pub fn assign(
                 list(members)
             );
         }
-        let place = free.iter().position(|free| free == zone);
-        if place.is_none() && !masters.is_empty() {
+        let Some(place) = free.iter().position(|free| free == zone) else {
             bail!(
                 InvalidEvent,
                 "zones: the volumes of {name} can't be in {zone}, because no autoscaling group launches another master \
                  there, only in {}",
                 masters.join(", ")
             );
-        }
-        place.map(|place| free.remove(place));
-        zones.insert(name, zone.clone());
-    }
-    if masters.is_empty() {
-        // The restore is refused later, because nothing would launch masters.
-        zones.extend(old.clone());
-        if members.iter().any(|name| !zones.contains_key(name)) {
-            let mut examples = members.iter().map(|name| format!("\"{name}\":\"<zone>\""));
-            bail!(
-                ZoneUnknown,
-                "The cluster has neither etcd volumes nor autoscaling groups of masters, so it is unknown in which \
-                 availability zones its masters run. Add \"zones\":{{{}}} to the event.",
-                examples.join(",")
-            );
-        }
+        };
+        zones.insert(name, free.remove(place).to_owned());
     }
     let of_old: &dyn Fn(&str, &str) -> bool =
         &|name, zone| old.get(name).is_some_and(|old| old == zone);
@@ -168,8 +166,8 @@ mod tests {
             ("a b", "", "a=z1a b=z1a", &three, "InvalidEvent"),
             // There are no groups.
             ("a b", "", "", &[], "ZoneUnknown"),
-            ("a b", "a=z1a b=z1b", "", &[], "a=z1a b=z1b"),
-            ("a b", "", "a=z1a b=z1b", &[], "a=z1a b=z1b"),
+            ("a b", "a=z1a b=z1b", "", &[], ""),
+            ("a b", "", "a=z1a b=z1b", &[], ""),
         ] {
             assert_eq!(
                 assigned(members, old, requested, groups),

@@ -3,7 +3,6 @@
 //! The SDK doesn't retry if the body of an answer is lost or damaged, and hundreds of parallel calls soon use up its
 //! retry quota. Therefore this module disables the SDK's retries and repeats whole calls itself.
 
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::base64;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
+use backon::{ExponentialBuilder, Retryable};
 use etcd_backup_core::cluster::Encryption;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::SnapshotId;
@@ -26,11 +26,11 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete, lasting_error, transient_error};
+use crate::error::{aws_error, incomplete, lasting_error, none_if, transient_error};
 
 const LIST: &str = "ebs:ListSnapshotBlocks";
 const GET: &str = "ebs:GetSnapshotBlock";
@@ -39,9 +39,12 @@ const PUT: &str = "ebs:PutSnapshotBlock";
 const COMPLETE: &str = "ebs:CompleteSnapshot";
 /// How many blocks of a snapshot are sent at the same time.
 const SENT_AT_ONCE: usize = 16;
-/// With the waits between them, ten attempts take about 30 seconds.
-const ATTEMPTS_MAX: u32 = 10;
-const WAIT_MAX: Duration = Duration::from_secs(6);
+/// Ten attempts in 15 to 30 seconds. The waits are random, so that throttled calls aren't all repeated at once.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_secs(3))
+    .with_max_times(9)
+    .with_jitter();
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes in a block.
@@ -147,15 +150,10 @@ pub async fn write_snapshot(
     written.map_err(|error| lasting_error(PUT, format!("the data can't be written: {error}")))?;
     let complete = ebs.complete_snapshot().snapshot_id(snapshot.as_str());
     let complete = complete.changed_blocks_count(count);
-    match retry(COMPLETE, || {
-        complete.clone().send().map_err(ebs_error(COMPLETE))
-    })
-    .await
-    {
-        // An answer was lost, so the snapshot is complete.
-        Err(error) if !error.is("ResourceNotFoundException") => Err(error),
-        _ => Ok(snapshot.clone()),
-    }
+    let attempt = || complete.clone().send().map_err(ebs_error(COMPLETE));
+    // If an answer was lost, the snapshot is complete already.
+    none_if("ResourceNotFoundException", retry(COMPLETE, attempt).await)?;
+    Ok(snapshot.clone())
 }
 
 async fn start_snapshot(
@@ -207,33 +205,18 @@ async fn put_block(
     retry(PUT, attempt).await
 }
 
-async fn retry<T, Attempt>(
+async fn retry<T, Call: Future<Output = Result<T, AwsError>>>(
     operation: &'static str,
-    attempt: impl Fn() -> Attempt,
-) -> Result<T, AwsError>
-where
-    Attempt: Future<Output = Result<T, AwsError>>,
-{
-    let mut attempts = 0;
-    loop {
-        let answer = timeout(ATTEMPT_TIMEOUT, attempt())
-            .await
-            .unwrap_or_else(|_| Err(transient_error(operation, "no answer in time")));
-        attempts += 1;
-        match answer {
-            Err(error) if error.is_transient && attempts < ATTEMPTS_MAX => {
-                sleep(wait(attempts)).await
-            }
-            answer => return answer,
-        }
-    }
-}
-
-/// The wait doubles with each attempt. Half of it is random, so that throttled calls aren't all repeated at once.
-fn wait(attempts: u32) -> Duration {
-    let longest = WAIT_MAX.min(Duration::from_millis(100) * 2_u32.pow(attempts));
-    let random = RandomState::new().hash_one(attempts) % 1000;
-    longest.mul_f64(0.5 + random as f64 / 2000.0)
+    call: impl Fn() -> Call,
+) -> Result<T, AwsError> {
+    let attempt = || async {
+        let answer = timeout(ATTEMPT_TIMEOUT, call()).await;
+        answer.unwrap_or_else(|_| Err(transient_error(operation, "no answer in time")))
+    };
+    attempt
+        .retry(BACKOFF)
+        .when(|error| error.is_transient)
+        .await
 }
 
 /// Converts an SDK error. If the KMS key is the reason, the message says what to do.

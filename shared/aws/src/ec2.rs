@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use aws_smithy_types::DateTime;
+use ec2_sdk::operation::describe_snapshots::builders::DescribeSnapshotsFluentBuilder;
 use ec2_sdk::types;
 use ec2_sdk::types::VolumeState::{Deleted, Deleting};
 use etcd_backup_core::cluster::{
@@ -20,7 +21,6 @@ use crate::error::{aws_error, incomplete};
 
 /// The largest page that EC2 returns.
 pub const PAGE_SIZE: i32 = 1000;
-const DESCRIBE_SNAPSHOTS: &str = "ec2:DescribeSnapshots";
 
 /// An EC2 filter: its name, and values of which one must match. Values may have wildcards.
 pub type Filter = (String, Vec<String>);
@@ -98,21 +98,22 @@ pub async fn snapshots(
     filter: Filter,
     page_size: Option<i32>,
 ) -> Result<Vec<Snapshot>, AwsError> {
-    let mut pages = aws
-        .ec2()
-        .describe_snapshots()
-        .owner_ids("self")
-        .filters(sdk_filter(filter))
-        .set_max_results(page_size)
-        .into_paginator()
-        .send();
+    let describe = aws.ec2().describe_snapshots().filters(sdk_filter(filter));
+    read_snapshots(describe.owner_ids("self").set_max_results(page_size)).await
+}
+
+async fn read_snapshots(
+    describe: DescribeSnapshotsFluentBuilder,
+) -> Result<Vec<Snapshot>, AwsError> {
+    const OPERATION: &str = "ec2:DescribeSnapshots";
+    let mut pages = describe.into_paginator().send();
     // The snapshots of a volume usually have the same tags. They share them, to save memory.
     let mut known_tags: HashSet<Arc<Tags>> = HashSet::new();
     let mut snapshots = Vec::new();
     while let Some(page) = pages.next().await {
-        for snapshot in page.map_err(aws_error(DESCRIBE_SNAPSHOTS))?.snapshots() {
+        for snapshot in page.map_err(aws_error(OPERATION))?.snapshots() {
             let snapshot = read_snapshot(snapshot);
-            let mut snapshot = snapshot.ok_or_else(|| incomplete(DESCRIBE_SNAPSHOTS))?;
+            let mut snapshot = snapshot.ok_or_else(|| incomplete(OPERATION))?;
             match known_tags.get(&snapshot.tags) {
                 Some(known) => snapshot.tags = known.clone(),
                 None => drop(known_tags.insert(snapshot.tags.clone())),
@@ -129,15 +130,8 @@ pub async fn snapshots_by_id(aws: &Aws, ids: &[SnapshotId]) -> Result<Vec<Snapsh
         return Ok(Vec::new());
     }
     let ids = ids.iter().map(SnapshotId::to_string).collect();
-    let found = aws
-        .ec2()
-        .describe_snapshots()
-        .filters(sdk_filter(("snapshot-id".to_owned(), ids)))
-        .send()
-        .await
-        .map_err(aws_error(DESCRIBE_SNAPSHOTS))?;
-    let snapshots: Option<_> = found.snapshots().iter().map(read_snapshot).collect();
-    snapshots.ok_or_else(|| incomplete(DESCRIBE_SNAPSHOTS))
+    let filter = sdk_filter(("snapshot-id".to_owned(), ids));
+    read_snapshots(aws.ec2().describe_snapshots().filters(filter)).await
 }
 
 /// Starts a snapshot of a volume.

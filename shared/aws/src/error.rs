@@ -56,6 +56,14 @@ where
     }
 }
 
+/// Turns the error with this code into `None`.
+pub(crate) fn none_if<T>(code: &str, answer: Result<T, AwsError>) -> Result<Option<T>, AwsError> {
+    match answer {
+        Err(error) if error.is(code) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
 /// The error for an answer that didn't arrive or is damaged.
 pub(crate) fn transient_error(operation: &'static str, message: impl Into<String>) -> AwsError {
     AwsError {

@@ -6,10 +6,13 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete};
+use crate::error::{aws_error, incomplete, none_if};
 
 /// The largest number of versions that a policy can have.
 const VERSIONS_MAX: usize = 5;
+const MISSING: &str = "NoSuchEntity";
+/// If an answer is lost, the SDK repeats the call, although the first call has already created the resource.
+const EXISTS: &str = "EntityAlreadyExists";
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Role {
@@ -24,13 +27,10 @@ pub struct Role {
 pub async fn role(aws: &Aws, name: &str) -> Result<Option<Role>, AwsError> {
     const OPERATION: &str = "iam:GetRole";
     let answer = aws.iam().get_role().role_name(name).send().await;
-    match if_exists(answer.map_err(aws_error(OPERATION)))? {
-        Some(answer) => {
-            let role = answer.role().and_then(read_role);
-            Ok(Some(role.ok_or_else(|| incomplete(OPERATION))?))
-        }
-        None => Ok(None),
-    }
+    let answer = none_if(MISSING, answer.map_err(aws_error(OPERATION)))?;
+    let role = answer.map(|answer| answer.role().and_then(read_role));
+    role.map(|role| role.ok_or_else(|| incomplete(OPERATION)))
+        .transpose()
 }
 
 fn read_role(role: &SdkRole) -> Option<Role> {
@@ -62,7 +62,7 @@ pub async fn attached_policies(aws: &Aws, role: &str) -> Result<Vec<String>, Aws
         .try_collect()
         .await
         .map_err(aws_error("iam:ListAttachedRolePolicies"));
-    Ok(if_exists(policies)?
+    Ok(none_if(MISSING, policies)?
         .into_iter()
         .flatten()
         .filter_map(|policy| policy.policy_arn)
@@ -73,7 +73,7 @@ pub async fn attached_policies(aws: &Aws, role: &str) -> Result<Vec<String>, Aws
 pub async fn policy_document(aws: &Aws, arn: &str) -> Result<Option<Value>, AwsError> {
     const OPERATION: &str = "iam:GetPolicyVersion";
     let answer = aws.iam().get_policy().policy_arn(arn).send().await;
-    let answer = if_exists(answer.map_err(aws_error("iam:GetPolicy")))?;
+    let answer = none_if(MISSING, answer.map_err(aws_error("iam:GetPolicy")))?;
     let Some(policy) = answer.and_then(|answer| answer.policy) else {
         return Ok(None);
     };
@@ -117,7 +117,7 @@ pub async fn create_role(
             .await
             .map_err(aws_error(OPERATION));
     }
-    unless_exists(answer)
+    none_if(EXISTS, answer).map(drop)
 }
 
 /// The tags of the function's own role, which CloudFormation has copied from the stack. `None` if none are known.
@@ -173,7 +173,7 @@ pub async fn create_policy(aws: &Aws, name: &str, document: &Value) -> Result<()
         .policy_document(document.to_string())
         .send()
         .await;
-    unless_exists(answer.map_err(aws_error("iam:CreatePolicy")))
+    none_if(EXISTS, answer.map_err(aws_error("iam:CreatePolicy"))).map(drop)
 }
 
 /// Replaces the document of a managed policy. If the policy has five versions, the oldest unused one is deleted.
@@ -221,19 +221,4 @@ pub async fn attach_policy(aws: &Aws, role: &str, policy_arn: &str) -> Result<()
         .await
         .map(drop)
         .map_err(aws_error("iam:AttachRolePolicy"))
-}
-
-fn if_exists<T>(answer: Result<T, AwsError>) -> Result<Option<T>, AwsError> {
-    match answer {
-        Err(error) if error.is("NoSuchEntity") => Ok(None),
-        answer => answer.map(Some),
-    }
-}
-
-/// If an answer is lost, the SDK repeats the call, although the first call has already created the resource.
-fn unless_exists<T>(answer: Result<T, AwsError>) -> Result<(), AwsError> {
-    match answer {
-        Err(error) if error.is("EntityAlreadyExists") => Ok(()),
-        answer => answer.map(drop),
-    }
 }

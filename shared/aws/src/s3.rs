@@ -13,6 +13,7 @@ use aws_sdk_s3::Client;
 use aws_sdk_s3::config::Region;
 use aws_sdk_s3::error::SdkError;
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Error;
+use backon::{ConstantBuilder, Retryable};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName};
 use etcd_backup_core::settings::StateStore;
@@ -30,8 +31,6 @@ const LIST: &str = "s3:ListBucket";
 const GET: &str = "s3:GetObject";
 /// If S3 can't be reached, there are still the snapshots.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a backup is downloaded if the connection breaks.
-const DOWNLOADS_MAX: usize = 3;
 
 /// The folders of these etcd clusters in the state stores. A folder may be empty.
 ///
@@ -97,7 +96,8 @@ async fn folder(
     let mut folder = Folder {
         cluster: cluster.clone(),
         etcd_cluster: etcd_cluster.clone(),
-        url: format!("s3://{bucket}/{path}"),
+        bucket: bucket.clone(),
+        path,
         region,
         files: files.map_err(aws_error(LIST))?,
         created: None,
@@ -109,13 +109,17 @@ async fn folder(
 
 /// Whether the state store has the keys without which a new master can't boot.
 pub async fn has_private_keys(aws: &Aws, folder: &Folder) -> Result<bool, AwsError> {
-    let (bucket, path) = split(&folder.url);
-    let (cluster, _) = path.rsplit_once("/backups/etcd/").unwrap_or_default();
+    let (cluster, _) = folder
+        .path
+        .rsplit_once("/backups/etcd/")
+        .unwrap_or_default();
     let (s3, keys) = (
         client(aws, &folder.region),
         format!("{cluster}/pki/private/"),
     );
-    let keys = list(&s3, bucket, &keys).await.map_err(aws_error(LIST))?;
+    let keys = list(&s3, &folder.bucket, &keys)
+        .await
+        .map_err(aws_error(LIST))?;
     Ok(!keys.is_empty())
 }
 
@@ -133,11 +137,10 @@ pub async fn etcd_version(
 
 /// Downloads a file of a folder to a temporary file.
 pub async fn download(aws: &Aws, folder: &Folder, file: &str) -> Result<File, AwsError> {
-    let (bucket, path) = split(&folder.url);
+    let Folder { bucket, path, .. } = folder;
     let get = client(aws, &folder.region).get_object();
     let get = get.bucket(bucket).key(format!("{path}/{file}"));
-    let mut attempts = 0;
-    loop {
+    let attempt = || async {
         let mut body = get.clone().send().await.map_err(aws_error(GET))?.body;
         let download = async {
             let mut file = tempfile::tempfile()?;
@@ -147,19 +150,13 @@ pub async fn download(aws: &Aws, folder: &Folder, file: &str) -> Result<File, Aw
             file.rewind()?;
             io::Result::Ok(file)
         };
-        attempts += 1;
-        match download.await {
-            Ok(file) => return Ok(file),
-            Err(_) if attempts < DOWNLOADS_MAX => {}
-            Err(error) => return Err(transient_error(GET, error.to_string())),
-        }
-    }
-}
-
-/// The bucket and the path in `s3://bucket/path`.
-fn split(url: &str) -> (&str, &str) {
-    let path = url.strip_prefix("s3://").unwrap_or(url);
-    path.split_once('/').unwrap_or((path, ""))
+        download
+            .await
+            .map_err(|error| transient_error(GET, error.to_string()))
+    };
+    // The SDK doesn't try again if the connection breaks in the middle of a file.
+    let is_broken = |error: &AwsError| error.code.is_none();
+    attempt.retry(ConstantBuilder::new()).when(is_broken).await
 }
 
 fn client(aws: &Aws, region: &str) -> Client {
@@ -189,7 +186,7 @@ async fn list(
 
 /// Reads when the control files were written, and when a lifecycle rule will delete them. This needs no KMS key.
 async fn read_dates(aws: &Aws, folder: &mut Folder) -> Result<(), AwsError> {
-    let (s3, (bucket, path)) = (client(aws, &folder.region), split(&folder.url));
+    let (s3, bucket, path) = (client(aws, &folder.region), &folder.bucket, &folder.path);
     for file in [CREATED, SPEC] {
         if !folder.files.contains(file) {
             continue;

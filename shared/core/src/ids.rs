@@ -14,7 +14,7 @@ pub const MAIN: &str = "main";
 macro_rules! string_id {
     ($(#[$doc:meta])* $name:ident $(, #[$read:meta])?) => {
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(transparent)]
         pub struct $name($(#[$read])? SmolStr);
 

@@ -34,7 +34,7 @@ impl Action {
 }
 
 /// An event, as a person writes it. Its fields are documented in docs/reference.md.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
     pub cluster: ClusterName,
@@ -107,12 +107,7 @@ impl Event {
         Self {
             cluster: cluster.clone(),
             action,
-            at: None,
-            backup: None,
-            copy: false,
-            zones: BTreeMap::new(),
-            kms_key_id: None,
-            restore_id: None,
+            ..Self::default()
         }
     }
 

@@ -82,13 +82,14 @@ impl Record {
 
     /// Adds a restore or a plan, which replaces an unfinished one. Earlier checks, and what has found no backup, are dropped.
     pub fn add(&mut self, restore: Restore, now: Timestamp) {
-        if let Some(latest) = self.restores.last_mut() {
-            if latest.is_unfinished() {
-                latest.begin(Stage::Replaced, now);
-            } else if self.purpose == Purpose::Check || latest.stage == Stage::Reading {
-                self.restores.pop();
-            }
+        match self.restores.last_mut() {
+            // The lock stays, because an invocation may be in the middle of a step.
+            Some(latest) if latest.is_unfinished() => latest.begin(Stage::Replaced, now),
+            _ => self.locked_until = None,
         }
+        let is_check = self.purpose == Purpose::Check;
+        self.restores
+            .pop_if(|latest| is_check || latest.stage == Stage::Reading);
         // Without these, the record stays smaller than DynamoDB's limit of 400 KB. The new restore may need the latest ones.
         let planned = self
             .restores
@@ -127,7 +128,7 @@ impl Record {
 }
 
 /// A restore, or a plan, which is a restore that ends early.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     pub id: RestoreId,
     /// The event that asked for it. For a plan, this is the event that would restore the same without the plan.
@@ -174,23 +175,8 @@ impl Restore {
             id: format!("r-{}", &Uuid::new_v4().simple().to_string()[..12]).into(),
             event,
             started_at: now,
-            stage: Stage::Reading,
             stage_began_at: now,
-            has_touched_cluster: false,
-            problem: None,
-            failing: None,
-            is_delay_announced: false,
-            backup: None,
-            facts: None,
-            copies: BTreeMap::new(),
-            revision: 0,
-            etcd_version: String::new(),
-            encryption: None,
-            members: BTreeMap::new(),
-            masters: None,
-            saved: BTreeMap::new(),
-            repairs: Vec::new(),
-            warnings: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -265,13 +251,11 @@ impl Restore {
     }
 }
 
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
 pub enum Stage {
     /// A backup is being chosen and read.
+    #[default]
     Reading,
     /// It is a plan, and ends here.
     Planned,

@@ -27,10 +27,10 @@ pub struct Folder {
     pub cluster: ClusterName,
     /// `main`, `events` or another etcd cluster.
     pub etcd_cluster: EtcdClusterName,
-    /// `s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main`
-    pub url: String,
-    /// The Region of its bucket.
     pub region: String,
+    pub bucket: String,
+    /// `k8s.mycompany.tld/backups/etcd/main`
+    pub path: String,
     /// The paths of the files in it.
     pub files: BTreeSet<String>,
     /// When etcd-manager created the etcd cluster: the time of [`CREATED`].
@@ -118,7 +118,7 @@ impl Folder {
     }
 
     fn file_missing(&self, may_run_kops: bool) -> Option<Problem> {
-        let (name, url, repair) = (self.name(), &self.url, self.repair(may_run_kops));
+        let (name, url, repair) = (self.name(), self.url(), self.repair(may_run_kops));
         let (has_created, has_spec) = (self.files.contains(CREATED), self.files.contains(SPEC));
         let is_empty = !has_created && !has_spec && self.newest_backup().is_none();
         let (message, next_step) = match (has_created, has_spec) {
@@ -209,7 +209,7 @@ impl Folder {
         }
         let files = self.expirations.iter();
         let files = files.map(|(file, header)| format!("\n  {file}: {header}"));
-        let bucket = self.url.split('/').nth(2).unwrap_or_default();
+        let bucket = &self.bucket;
         let message = format!(
             "A lifecycle rule of the bucket {bucket} will delete files of {}. Without them, etcd-manager replaces a running \
              etcd by an empty one.{}",
@@ -264,7 +264,11 @@ impl Folder {
 
     /// A shell script in which each step only runs if the one before has succeeded.
     fn script(&self, steps: Vec<String>) -> String {
-        format!("E={}\n{}", shell_quoted(&self.url), steps.join(" &&\n  "))
+        format!("E={}\n{}", shell_quoted(&self.url()), steps.join(" &&\n  "))
+    }
+
+    fn url(&self) -> String {
+        format!("s3://{}/{}", self.bucket, self.path)
     }
 
     /// `main of k8s.mycompany.tld`
@@ -299,7 +303,8 @@ mod tests {
             region: "eu-west-2".to_owned(),
             cluster: "k8s.mycompany.tld".into(),
             etcd_cluster: "main".into(),
-            url: "s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main".to_owned(),
+            bucket: "my-kops-state".to_owned(),
+            path: "k8s.mycompany.tld/backups/etcd/main".to_owned(),
             files: files.map(str::to_owned).into(),
             expirations: BTreeMap::new(),
         }
