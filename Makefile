@@ -30,7 +30,7 @@ test: ## Run all tests
 	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
 	cargo build $(CARGO_FLAGS) & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
 	cargo test $(CARGO_FLAGS) --quiet
-	$(PYTHON) -m pytest -q -n 4 tests
+	$(PYTHON) -m pytest -q -n auto --maxprocesses 8 tests
 
 .PHONY: bench
 bench: .venv/installed ## Compare the speed of the functions with boto3 and Terraform

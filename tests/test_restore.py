@@ -1183,8 +1183,8 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
     in_order += ["CreateVolume", "CreateTags", "DeleteTags", "TerminateInstances"]
     services = {operation: service for service, operation in CALLS}
     for operation in in_order:
-        # The function tries the volume with an initialization rate, and then without.
-        count = 2 if operation == "CreateVolume" else 1
+        # The function tries the volume with an initialization rate, and then without. It terminates after a dry run.
+        count = 2 if operation in ("CreateVolume", "TerminateInstances") else 1
         message = "Ask your administrator."
         aws.fail(services[operation], operation, count=count, code="AccessDenied", status=403, message=message)
         try:
