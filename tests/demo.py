@@ -92,6 +92,7 @@ def main() -> None:
     mistake = restore(aws, f"""'"at":"{aws.now - timedelta(days=3):%Y-%m-%dT%H:%M:%SZ}"'""")
     scene("There is a way back: the id of this restore stands for the data that it has replaced.")
     restore(aws, f"""'"backup":"{mistake}"'""")
+    print("The cluster has the data that it had when the wrong restore stopped its masters.")
 
     aws.advance(hours=1)
     cluster.back_up_by_kops(store)
@@ -100,6 +101,7 @@ def main() -> None:
     cluster.back_up_by_kops(store)
     scene("Somebody deletes the namespace shop. For that, nobody has to restore the whole cluster.")
     invoke(aws, "undelete", {"cluster": CLUSTER, "namespace": "shop"})
+    print("The answer ends with the commands to paste. They show these objects first, and then create them in the running cluster.")
 
     print("\nDeploy it to your account: docs/deploy.md. Restore a cluster: docs/runbook.md.")
 
