@@ -193,6 +193,8 @@ def test_an_unknown_name_is_an_error(aws, cluster):
     with pytest.raises(FunctionError, match="or the objects with these names") as error:
         undelete(aws, cluster, namespace="kube-system", names=["deleted"])
     assert error.value.type == "NamespaceNotFound"
+    with pytest.raises(FunctionError, match="NamespaceNotFound"):
+        undelete(aws, cluster, kinds=["Deployment"], names=["wbe"])
 
 
 def test_a_wrong_event_is_not_logged(aws, cluster):

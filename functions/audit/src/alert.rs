@@ -15,12 +15,7 @@ const FINDINGS_MAX: usize = 50;
 
 /// The alert about an audit. Without findings it isn't sent, but its text is in the answer.
 pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
-    let subject = format!(
-        "{} in {}, account {}",
-        summary(audit),
-        invocation.region,
-        invocation.account
-    );
+    let subject = invocation.subject(&summary(audit));
     let mut text = format!("{subject}, audited at {}\n", utc(audit.audited_at));
     for cluster in audit.clusters.iter().take(CLUSTERS_MAX) {
         let (name, volumes) = (&cluster.cluster, cluster.volumes);
@@ -84,7 +79,7 @@ fn summary(audit: &Audit) -> String {
 /// `13 backups, the latest from 2026-11-22 06:04 UTC`
 pub fn backups(summary: &ClusterSummary) -> String {
     match (summary.backups, summary.latest_backup) {
-        (_, None) => "no backup yet".to_owned(),
+        (_, None) => "no backup".to_owned(),
         (1, Some(only)) => format!("1 backup, from {}", utc(only)),
         (count, Some(latest)) => format!("{count} backups, the latest from {}", utc(latest)),
     }

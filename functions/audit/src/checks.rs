@@ -93,8 +93,9 @@ fn wait_for_safe_state_store(context: &Context, finding: &mut Finding) {
     }
 }
 
-/// Another policy that takes snapshots of all etcd volumes.
+/// Another policy that takes snapshots of all etcd volumes, if there are any.
 fn other_policy<'a>(context: &'a Context) -> Option<&'a Policy> {
+    context.account.etcd_volumes().next()?;
     let mut others = context.account.policies.others.iter();
     others.find(|policy| {
         let mut volumes = context.account.etcd_volumes();
@@ -123,16 +124,15 @@ fn policy_missing(context: &Context) -> Option<Finding> {
 }
 
 fn policy_unmanaged(context: &Context) -> Vec<Finding> {
+    if let Some(Policy { id, .. }) = other_policy(context) {
+        let message = format!(
+            "The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it."
+        );
+        let next_step = keep_or_adopt(context.region, id);
+        return vec![Finding::new(Kind::PolicyUnmanaged, message, next_step)];
+    }
     let mut findings = Vec::new();
     let Some((policy, others)) = context.account.policies.ours.split_first() else {
-        if let Some(other) = other_policy(context) {
-            let message = format!(
-                "The DLM policy {} takes snapshots of all etcd volumes, but converge doesn't manage it.",
-                other.id
-            );
-            let next_step = keep_or_adopt(context.region, &other.id);
-            findings.push(Finding::new(Kind::PolicyUnmanaged, message, next_step));
-        }
         return findings;
     };
     if !policy.is_adopted() {

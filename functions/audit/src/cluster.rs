@@ -101,6 +101,12 @@ impl<'a> ClusterBackups<'a> {
         self.etcd.volumes.values().flatten().copied()
     }
 
+    pub fn volumes_of(&self, etcd_cluster: &str) -> Vec<&'a Volume> {
+        let members = self.etcd.volumes.iter();
+        let own = members.filter(|(key, _)| key.etcd_cluster.as_str() == etcd_cluster);
+        own.flat_map(|(_, volumes)| volumes).copied().collect()
+    }
+
     /// What somebody has found in a backup.
     pub fn verdict(&self, id: &str) -> Option<&'a Verdict> {
         self.known?.get(&id.into())
@@ -149,10 +155,9 @@ impl<'a> ClusterBackups<'a> {
             .iter()
             .filter(|_| !self.etcd.volumes.is_empty())
         {
-            let (name, members) = (&folder.etcd_cluster, self.etcd.volumes.iter());
-            let own = members.filter(|(key, _)| key.etcd_cluster == *name);
-            let own = Vec::from_iter(own.flat_map(|(_, volumes)| volumes));
-            if own.is_empty() || !own.into_iter().all(is_new) {
+            let name = &folder.etcd_cluster;
+            let own = self.volumes_of(name.as_str());
+            if own.is_empty() || !own.iter().all(is_new) {
                 problems.extend(repeat(name).zip(folder.problems(may_run_kops, now)));
             }
         }

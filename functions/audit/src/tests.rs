@@ -470,6 +470,30 @@ fn wrong_policies_and_restores() {
     assert_snapshot!(restore(Stage::CreatingVolumes, "21T07:00"), @"restore_unfinished");
 }
 
+/// Somebody else's policy takes snapshots of all etcd volumes, and ours has failed.
+#[test]
+fn another_policy_is_enough_if_there_are_volumes() {
+    let with_other = |account: &mut Account| {
+        let mut other = account.policies.ours[0].clone();
+        other.tags.clear();
+        other.details.target_tags = Some(vec![Tag::builder().key(ROLE_MASTER).value("1").build()]);
+        account.policies.others.push(other);
+        account.policies.ours[0].state = "ERROR".to_owned();
+    };
+    assert_snapshot!(found(with_other), @"policy_unmanaged");
+    // It runs in the evening.
+    assert_snapshot!(found(|account| {
+        with_other(account);
+        remove_since(account, "vol", "21T23:45");
+    }), @"policy_unmanaged");
+    // It may be for anything. Nobody must be told to take it over.
+    assert_snapshot!(found(|account| {
+        with_other(account);
+        account.volumes.clear();
+        account.snapshots.clear();
+    }), @"policy_missing");
+}
+
 /// The latest check of the cluster.
 fn check(account: &mut Account) -> &mut Restore {
     let restore = account.table.records[0].restores.last_mut();

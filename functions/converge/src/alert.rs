@@ -66,7 +66,7 @@ pub fn alert(
         ),
     };
     Some(Alert {
-        subject: format!("{what} in {region}, account {}", invocation.account),
+        subject: invocation.subject(what),
         text: format!("{heading}\n\n{}", answer.text),
         next_steps,
     })
@@ -75,10 +75,7 @@ pub fn alert(
 /// A role or policy with our names belongs to something else, so converge must not change it.
 fn nothing_takes_snapshots(invocation: &Invocation, settings: &Settings, answer: &Answer) -> Alert {
     Alert {
-        subject: format!(
-            "CRITICAL: nothing takes etcd snapshots in {}, account {}",
-            invocation.region, invocation.account
-        ),
+        subject: invocation.subject("CRITICAL: nothing takes etcd snapshots"),
         text: format!(
             "No DLM policy takes snapshots of etcd volumes. converge may not change that, because of something that \
              existed before.\n\n{}",

@@ -150,22 +150,22 @@ fn policy_details(
         rule.is_some_and(|rule| rule.interval().is_some())
     });
     for wanted in settings.schedules() {
-        let is_wanted = |schedule: &Schedule| schedule.name() == Some(wanted.name);
-        if !schedules.iter().any(is_wanted) {
-            if schedules.len() == SCHEDULES_MAX {
-                warnings.push(format!(
-                    "The schedule \"{}\" can't be added, because the DLM policy already has {SCHEDULES_MAX} \
-                     schedules. Remove one that you don't need.",
-                    wanted.name
-                ));
-                continue;
-            }
+        if our_schedule(schedules, wanted.name).is_none() && schedules.len() < SCHEDULES_MAX {
             schedules.push(Schedule::builder().name(wanted.name).build());
         }
-        if let Some(schedule) = schedules.iter_mut().find(|schedule| is_wanted(schedule)) {
-            set_tags(&mut schedule.tags_to_add, &settings.tags_to_add);
-            set_rules(schedule, wanted, keeps_by_age, warnings);
-        }
+        let Some(schedule) = schedules
+            .iter_mut()
+            .find(|found| found.name() == Some(wanted.name))
+        else {
+            warnings.push(format!(
+                "The schedule \"{}\" can't be added, because the DLM policy already has {SCHEDULES_MAX} schedules. Remove \
+                 one that you don't need.",
+                wanted.name
+            ));
+            continue;
+        };
+        set_tags(&mut schedule.tags_to_add, &settings.tags_to_add);
+        set_rules(schedule, wanted, keeps_by_age, warnings);
     }
     details
 }
@@ -201,7 +201,6 @@ fn set_rules(
             let days = (wanted.retain_count * wanted.interval_hours + 23) / 24;
             retain_rule.interval = Some(days);
             retain_rule.interval_unit = Some(RetentionIntervalUnitValues::Days);
-            retain_rule.count = None;
         }
         _ => retain_rule.count = Some(wanted.retain_count),
     }

@@ -52,7 +52,7 @@ struct Actual {
     iam_policy: Option<Value>,
     /// The first one is ours. The others have the same tag or description.
     dlm_policies: Vec<Policy>,
-    /// If there is none of ours: the DLM policies of other people for etcd volumes.
+    /// If ours takes no snapshots: the DLM policies of other people for etcd volumes.
     other_policies: Vec<Policy>,
 }
 
@@ -114,7 +114,7 @@ fn situation(actual: &Actual, changes: &[Change]) -> Situation {
     let others = &actual.other_policies;
     match actual.dlm_policies.first() {
         Some(policy) if policy.is_adopted() => Situation::Managed,
-        None if others.iter().any(|other| other.state == ENABLED) => Situation::OtherPolicy,
+        _ if others.iter().any(|other| other.state == ENABLED) => Situation::OtherPolicy,
         None if others.is_empty() && changes.iter().all(is_harmless) => Situation::Managed,
         _ => Situation::NeedsConsent,
     }
@@ -128,7 +128,7 @@ async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Ac
         dlm::policies(aws),
     )?;
     let mut other_policies = policies.others;
-    other_policies.retain(|other| policies.ours.is_empty() && is_for_etcd(settings, other));
+    other_policies.retain(|other| is_for_etcd(settings, other));
     Ok(Actual {
         region: aws.region(),
         role,
@@ -141,10 +141,11 @@ async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Ac
 
 /// Whether a policy has a target tag that etcd volumes have.
 fn is_for_etcd(settings: &Settings, policy: &Policy) -> bool {
-    let prefixes = ["k8s.io/", tags::CLUSTER_OWNED];
+    let keys = [tags::CLUSTER, tags::ROLE_MASTER, tags::ROLE_CONTROL_PLANE];
     dlm::pairs(policy.details.target_tags()).iter().any(|tag| {
         settings.target_tags.contains(tag)
-            || tag.0 == tags::CLUSTER
-            || prefixes.iter().any(|prefix| tag.0.starts_with(prefix))
+            || keys.contains(&tag.0.as_str())
+            || tag.0.starts_with(tags::ETCD)
+            || tag.0.starts_with(tags::CLUSTER_OWNED)
     })
 }

@@ -417,6 +417,24 @@ fn nothing_that_exists_is_changed_without_consent() {
 }
 
 #[test]
+fn only_policies_for_etcd_volumes_prevent_ours() {
+    for (key, expected) in [
+        ("k8s.io/etcd/main", true),
+        ("KubernetesCluster", true),
+        ("k8s.io/role/node", false),
+    ] {
+        let mut policy = other_policy();
+        policy.details.target_tags = Some(vec![Tag::builder().key(key).value("1").build()]);
+        assert_eq!(crate::is_for_etcd(&settings(), &policy), expected, "{key}");
+    }
+    // A disabled one with our description is no reason to double the snapshots.
+    let mut actual = converged();
+    actual.dlm_policies[0].tags.clear();
+    actual.other_policies = vec![other_policy()];
+    assert_eq!(situation(&actual, &[]), Situation::OtherPolicy);
+}
+
+#[test]
 fn without_consent_the_plan_says_how_to_go_on() {
     insta::assert_snapshot!(plan_for_policy(|policy| policy.tags.clear()), @r#"
     To change:
@@ -433,7 +451,7 @@ fn without_consent_the_plan_says_how_to_go_on() {
     To change:
       create dlm-policy "etcd data lifecycle policy"
 
-    Warning: There is another DLM policy for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it. For that, give it the right description, and see what would change:
+    Warning: There is another DLM policy for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right description, and see what would change:
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && invoke converge '{"action":"plan"}'
     "#);
 }

@@ -9,7 +9,7 @@ use etcd_data::protobuf::{Malformed, PROTOBUF, text};
 const CLAIM_VOLUME_NAME: &[u64] = &[2, 2, 3];
 const VOLUME_EBS_ID: &[u64] = &[2, 2, 2, 2, 1];
 const VOLUME_CSI_HANDLE: &[u64] = &[2, 2, 2, 22, 2];
-const VOLUME_RECLAIM_POLICY: &[u64] = &[2, 2, 5];
+pub const VOLUME_RECLAIM_POLICY: &[u64] = &[2, 2, 5];
 
 /// The volume of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -260,18 +260,21 @@ impl Search<'_> {
             );
             return Error::new(ErrorKind::NoBackup, message);
         }
+        // With names, only the kinds of the objects with these names are known.
         let unknown = event.kinds.iter().find(|asked| {
             let mut kinds = self.kinds.iter();
             !kinds.any(|kind| kind.eq_ignore_ascii_case(asked))
         });
-        if let Some(unknown) = unknown.filter(|_| !self.kinds.is_empty()) {
+        if let Some(unknown) = unknown.filter(|_| !self.kinds.is_empty() && event.names.is_empty())
+        {
             let kinds = list(&self.kinds);
             let message = format!("kinds: there is no {unknown}, only {kinds}");
             return Error::new(ErrorKind::InvalidEvent, message);
         }
         let message = format!(
             "The namespace, or the objects with these names, didn't exist or were being deleted at the time of these backups: \
-             {}. Check the names, or name a time at which they existed in the field at.",
+             {}. Check the names. Not all older backups were searched, so if the names are right, write a time at which they \
+             existed in the field at.",
             list(self.searched.values().sorted().rev())
         );
         Error::new(ErrorKind::NamespaceNotFound, message)

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::Event;
 use crate::key::Key;
-use crate::stored::{Decision, Object, TOO_LARGE, decide, is_being_deleted, kind_of};
+use crate::stored::{Decision, Object, TOO_LARGE, decide, is_being_deleted, kind_by_key, kind_of};
 
 /// Lambda refuses answers over 6 MiB.
 pub const BYTES_MAX: usize = 6 * 1024 * 1024;
@@ -66,19 +66,15 @@ pub fn select(event: &Event, database: &BTreeMap<Vec<u8>, Vec<u8>>) -> (Vec<Obje
         if is_only_needed || !event.asks_for_name(key.name) {
             continue;
         }
+        let kind = kind_of(value).unwrap_or_else(|| kind_by_key(key.plural).to_owned());
+        if !event.asks_for_kind(&kind) && kind != key.plural {
+            continue;
+        }
+        let name = key.name.to_owned();
         match decide(event, &key, value, database) {
-            Decision::Offer(object) if event.asks_for_kind(&object.kind) => objects.push(object),
-            // If an object can't be read, only the plural name of its kind is known.
-            Decision::LeaveOut(kind, reason)
-                if event.asks_for_kind(&kind) || kind == key.plural =>
-            {
-                left_out.push(LeftOut {
-                    kind,
-                    name: key.name.to_owned(),
-                    reason,
-                });
-            }
-            _ => {}
+            Decision::Offer(object) => objects.push(object),
+            Decision::LeaveOut(reason) => left_out.push(LeftOut { kind, name, reason }),
+            Decision::Skip => {}
         }
     }
     leave_out_largest(&mut objects, &mut left_out);

@@ -12,7 +12,7 @@ use etcd_data::protobuf::{Malformed, PROTOBUF, Value, map_value, remove, text, v
 use serde::{Deserialize, Serialize};
 
 use crate::Event;
-use crate::claimed_volume::ClaimedVolume;
+use crate::claimed_volume::{ClaimedVolume, VOLUME_RECLAIM_POLICY};
 use crate::key::Key;
 
 pub const TOO_LARGE: &str = "too large: ask for it by name";
@@ -37,7 +37,6 @@ const JOB_CONDITIONS: &[u64] = &[2, 3, 1];
 const SECRET_TYPE: &[u64] = &[2, 3];
 const SERVICE_SELECTOR: &[u64] = &[2, 2, 2];
 const VOLUME_CLAIM: &[u64] = &[2, 2, 4];
-const VOLUME_RECLAIM_POLICY: &[u64] = &[2, 2, 5];
 
 /// An object that is ready to be created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -79,16 +78,10 @@ pub fn is_being_deleted(value: &[u8]) -> bool {
 /// What to do with a stored object.
 pub enum Decision {
     Offer(Object),
-    /// The kind and the reason.
-    LeaveOut(String, Cow<'static, str>),
+    /// With the reason.
+    LeaveOut(Cow<'static, str>),
     /// A controller or the API server creates it again.
     Skip,
-}
-
-impl Decision {
-    fn leave_out(kind: &str, reason: &'static str) -> Self {
-        Self::LeaveOut(kind.to_owned(), reason.into())
-    }
 }
 
 /// Decides about an object. The database shows what it refers to.
@@ -99,19 +92,20 @@ pub fn decide(
     database: &BTreeMap<Vec<u8>, Vec<u8>>,
 ) -> Decision {
     if value.starts_with(ENCRYPTED) {
-        return Decision::leave_out(kind_of_encrypted(key.plural), "encrypted at rest");
+        return Decision::LeaveOut("encrypted at rest".into());
     }
     if value.is_empty() {
-        return Decision::leave_out(key.plural, TOO_LARGE);
+        return Decision::LeaveOut(TOO_LARGE.into());
     }
     let decision = match value.strip_prefix(PROTOBUF) {
         Some(unknown) => decide_by_protobuf(event, key, unknown, database).ok(),
         None => decide_by_json(key, value, database),
     };
-    decision.unwrap_or_else(|| Decision::leave_out(key.plural, "stored in an unknown format"))
+    decision.unwrap_or_else(|| Decision::LeaveOut("stored in an unknown format".into()))
 }
 
-fn kind_of_encrypted(plural: &str) -> &str {
+/// The kind of an object that can't be read. For most, only the plural name is known.
+pub fn kind_by_key(plural: &str) -> &str {
     match plural {
         "secrets" => "Secret",
         "configmaps" => "ConfigMap",
@@ -130,28 +124,27 @@ fn decide_by_protobuf(
         return Ok(Decision::Skip);
     }
     if was_being_deleted(unknown)? {
-        return Ok(Decision::leave_out(kind, WAS_BEING_DELETED));
+        return Ok(Decision::LeaveOut(WAS_BEING_DELETED.into()));
     }
     let version = text(unknown, API_VERSION)?;
     if is_removed(version, kind) {
         let reason = format!("stored in {version}, an API version that Kubernetes has removed");
-        return Ok(Decision::LeaveOut(kind.to_owned(), reason.into()));
+        return Ok(Decision::LeaveOut(reason.into()));
     }
     if kind == "Job" && is_finished(unknown)? {
-        return Ok(Decision::leave_out(kind, FINISHED));
+        return Ok(Decision::LeaveOut(FINISHED.into()));
     }
     if kind == "Secret" && text(unknown, SECRET_TYPE)? == "kubernetes.io/service-account-token" {
         let reason = "a token of the old ServiceAccount, which is no longer valid";
-        return Ok(Decision::leave_out(kind, reason));
+        return Ok(Decision::LeaveOut(reason.into()));
     }
     if kind == "Secret" && !event.secrets {
         let reason = "not asked for; add \"secrets\":true to the event";
-        return Ok(Decision::leave_out(kind, reason));
+        return Ok(Decision::LeaveOut(reason.into()));
     }
     if kind == "PersistentVolume" && text(unknown, VOLUME_RECLAIM_POLICY)? == "Delete" {
-        return Ok(Decision::leave_out(
-            kind,
-            "if it was deleted, so was its disk",
+        return Ok(Decision::LeaveOut(
+            "if it was deleted, so was its disk".into(),
         ));
     }
     let mut object = without_old_identity(kind, unknown)?;
@@ -314,7 +307,7 @@ fn decide_by_json(
         && !is_served(key, group, version, database)
     {
         let reason = format!("stored in {group}/{version}, which its definition no longer serves");
-        return Some(Decision::LeaveOut(kind, reason.into()));
+        return Some(Decision::LeaveOut(reason.into()));
     }
     let path = key.path(object["apiVersion"].as_str()?);
     let is_finished = object["status"]["completionTime"].is_string();
@@ -328,9 +321,8 @@ fn decide_by_json(
     }
     if kind == "CustomResourceDefinition" {
         // It is stored as v1beta1, which newer API servers don't accept.
-        return Some(Decision::leave_out(
-            &kind,
-            "install it again from its source",
+        return Some(Decision::LeaveOut(
+            "install it again from its source".into(),
         ));
     }
     let is_controller = |owner: &serde_json::Value| owner["controller"] == true;
@@ -338,13 +330,13 @@ fn decide_by_json(
         .get("ownerReferences")
         .and_then(|owners| owners.as_array());
     if owners.is_some_and(|owners| owners.iter().any(is_controller)) {
-        return Some(Decision::leave_out(&kind, "its owner creates it again"));
+        return Some(Decision::LeaveOut("its owner creates it again".into()));
     }
     if metadata.contains_key("deletionTimestamp") {
-        return Some(Decision::leave_out(&kind, WAS_BEING_DELETED));
+        return Some(Decision::LeaveOut(WAS_BEING_DELETED.into()));
     }
     if is_finished {
-        return Some(Decision::leave_out(&kind, FINISHED));
+        return Some(Decision::LeaveOut(FINISHED.into()));
     }
     for field in [
         "selfLink",
@@ -352,7 +344,6 @@ fn decide_by_json(
         "resourceVersion",
         "generation",
         "creationTimestamp",
-        "deletionTimestamp",
         "deletionGracePeriodSeconds",
         "ownerReferences",
         "managedFields",
@@ -405,7 +396,7 @@ mod tests {
                 "/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
             let database = BTreeMap::from([(name.into(), definition.to_string().into())]);
             match decide_by_json(&key, widget.to_string().as_bytes(), &database) {
-                Some(Decision::LeaveOut(_, reason)) => reason,
+                Some(Decision::LeaveOut(reason)) => reason,
                 Some(Decision::Offer(_)) => "".into(),
                 _ => panic!("{widget}"),
             }

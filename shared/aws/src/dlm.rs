@@ -90,8 +90,9 @@ pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
 /// What to do about a policy that takes snapshots of etcd volumes and isn't ours. It ends with a command.
 pub fn keep_or_adopt(region: &str, id: &str) -> String {
     format!(
-        "Keep {id} as it is, or let converge manage it. For that, give it the right description, and see what would \
-         change:\naws dlm update-lifecycle-policy --region {region} --policy-id {id} --description \
+        "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give \
+         it the right description, and see what would change:\n\
+         aws dlm update-lifecycle-policy --region {region} --policy-id {id} --description \
          '{DLM_POLICY_DESCRIPTION}' && invoke converge '{{\"action\":\"plan\"}}'"
     )
 }

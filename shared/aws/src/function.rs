@@ -25,6 +25,11 @@ pub struct Invocation {
 }
 
 impl Invocation {
+    /// The subject of an alert. People may get alerts from many accounts.
+    pub fn subject(&self, what: &str) -> String {
+        format!("{what} in {}, account {}", self.region, self.account)
+    }
+
     /// Reads the account from the function's ARN, because Lambda has no other place for it.
     ///
     /// The ARN has the format `arn:<partition>:lambda:<region>:<account>:function:<name>`.

@@ -62,9 +62,9 @@ fn is_explained(
     let created = volumes.iter().map(|volume| volume.created);
     let created = created.chain(policy.map(|policy| policy.created));
     let last_change = created.chain(cluster.restored_at()).max().unwrap_or(run);
-    // A new schedule may have its first run a day later. A policy that isn't ours yet may have another schedule.
-    let has_other_schedule =
-        policy.is_some_and(|policy| policy.modified > run || !policy.is_adopted());
+    // A new schedule may have its first run a day later. A policy that isn't ours may have another schedule.
+    let has_other_schedule = other_policy(context).is_some()
+        || policy.is_some_and(|policy| policy.modified > run || !policy.is_adopted());
     let gap = context.now.duration_since(latest.unwrap_or(last_change));
     last_change > run || has_other_schedule && gap <= GAP_AFTER_POLICY_CHANGE
 }

@@ -15,7 +15,9 @@ use etcd_backup_core::text::NO_KOPS;
 use itertools::Itertools;
 
 use super::described;
+use crate::ClusterSummary;
 use crate::account::Context;
+use crate::alert::backups;
 use crate::cluster::{ClusterBackups, Loss};
 use crate::finding::{Finding, Kind};
 
@@ -36,36 +38,19 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
         return Vec::from_iter(emptied.map(|finding| finding.of_etcd_cluster(&MAIN.into())));
     }
     if etcd.volumes.is_empty() {
-        let backups = cluster.backups();
-        let rest = match backups.iter().map(|backup| backup.at).max() {
-            Some(at) => format!(
-                ". It has {} backups, the latest from {}",
-                backups.len(),
-                utc(at)
-            ),
-            None => ", and no backup".to_owned(),
-        };
-        return vec![finding(format!(
-            "{name} has no etcd volumes any more{rest}."
-        ))];
+        let backups = backups(&ClusterSummary::new(cluster));
+        let message = format!("{name} has no etcd volumes any more. It has {backups}.");
+        return vec![finding(message)];
     }
     let mut findings = Vec::new();
-    for Loss {
-        etcd_cluster,
-        members,
-        ..
-    } in &losses
-    {
-        if !etcd
-            .volumes
-            .keys()
-            .any(|key| key.etcd_cluster == *etcd_cluster)
-        {
+    for loss in &losses {
+        let etcd_cluster = &loss.etcd_cluster;
+        if cluster.volumes_of(etcd_cluster.as_str()).is_empty() {
             let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
             findings.push(finding(message).of_etcd_cluster(etcd_cluster));
             continue;
         }
-        for key in members {
+        for key in &loss.members {
             let message = match etcd.volumes.get(key).map(|failed| &failed[0].id) {
                 Some(id) => format!("{id}, the volume of {key} of {name}, has failed."),
                 None => format!("{key} of {name} has no volume."),
@@ -78,9 +63,7 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
 
 /// Finds out whether blank volumes have taken the place of those with the data.
 fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
-    let etcd = &cluster.etcd;
-    let volumes = etcd.volumes.iter().filter(|(key, _)| key.is_main());
-    let volumes = Vec::from_iter(volumes.flat_map(|(_, volumes)| volumes));
+    let (etcd, volumes) = (&cluster.etcd, cluster.volumes_of(MAIN));
     let snapshots = etcd.snapshots.iter().filter(|(key, _)| key.is_main());
     let snapshots = Vec::from_iter(snapshots.flat_map(|(_, all)| all).copied());
     let blank = volumes
