@@ -163,10 +163,15 @@ fn cell(
     run: Timestamp,
 ) -> Markup {
     let next_run = run + context.daily.interval();
-    let snapshot = snapshots.iter().find(|snapshot| {
-        (run..next_run).contains(&snapshot.started)
-            && snapshot.schedule() != Some(HOURLY_SCHEDULE_NAME)
-    });
+    let mut of_run = snapshots
+        .iter()
+        .filter(|found| (run..next_run).contains(&found.started));
+    // The daily check usually reads an hourly snapshot, because that is newer.
+    let read = of_run
+        .clone()
+        .find(|found| cluster.verdict(found.id.as_str()).is_some());
+    let snapshot =
+        read.or_else(|| of_run.find(|found| found.schedule() != Some(HOURLY_SCHEDULE_NAME)));
     let (class, sign, meaning) = snapshot.map_or(NONE, |snapshot| look(cluster, snapshot));
     let title = match snapshot {
         Some(snapshot) => format!("{}: {}, {meaning}", utc(snapshot.started), snapshot.id),

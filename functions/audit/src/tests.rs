@@ -79,9 +79,9 @@ fn healthy(members: &str) -> Account {
             snapshots.push(snapshot(volume, HOURLY_SCHEDULE_NAME, started));
         }
     }
-    let latest = snapshots
-        .iter()
-        .filter(|snapshot| snapshot.started == time("22T06:30"));
+    let latest = snapshots.iter().filter(|snapshot| {
+        snapshot.started == time("22T06:30") && snapshot.volume_id.as_str().contains("main")
+    });
     let known = latest.map(|snapshot| {
         let facts = Facts {
             data_at: snapshot.started,
@@ -1038,9 +1038,9 @@ fn the_calendar() {
     events/a 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     events/b 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     events/c volume missing 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    main/a 24/24 ✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    main/a 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/b snapshot missing 24/24 · ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    main/c 24/24 ✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    main/c 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     ✓✓ good backup ✓ snapshot … snapshot in progress ✗ damaged backup · no snapshot
     critical events/c of k8s has no volume.
     critical main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.

@@ -59,7 +59,7 @@ pub async fn backup(
             format!("Check the contents. etcd may have lost its data before this backup, and older ones can't be read:\n{reasons}")
         }));
     } else if listing.backups.is_doubtful(backup) {
-        warnings.push(doubt_warning(backup));
+        warnings.push(backup.doubt_warning());
     }
     if let Some(unusable) = allowed.unusable(Some(backup)) {
         warnings.push(format!(
@@ -68,13 +68,6 @@ pub async fn backup(
     }
     (restore.backup, restore.facts) = (Some(backup.clone()), Some(facts.clone()));
     Ok(())
-}
-
-/// Says that a backup is doubtful.
-pub fn doubt_warning(Backup { at, .. }: &Backup) -> String {
-    format!(
-        "The backup of {at} belongs to another Kubernetes cluster than those before it. etcd probably lost its data and began anew."
-    )
 }
 
 /// Reads older backups until it is clear whether they belong to the same Kubernetes cluster. If not, says what to do.
@@ -98,7 +91,7 @@ async fn doubt(
             }
         }
     };
-    Ok(Some(format!("{} {instead}", doubt_warning(backup))))
+    Ok(Some(format!("{} {instead}", backup.doubt_warning())))
 }
 
 /// The backup with the newest data of a Kubernetes cluster. Its last backup may be of a member that was cut off.

@@ -12,7 +12,6 @@ use etcd_backup_core::restore_event::Event;
 use etcd_backup_core::restore_record::{Record, Restore};
 use etcd_backup_core::text::list;
 
-use crate::choose::doubt_warning;
 use crate::decide::plan_outdated;
 
 const WARNING: &str = "The volumes are copied as they are. A member whose copy is older than the others may never serve. \
@@ -57,7 +56,7 @@ pub fn choose(restore: &mut Restore, listing: &Listing, restores: &Record) -> Re
         ));
     }
     let doubtful = of_main.iter().find(|backup| backups.is_doubtful(backup));
-    restore.warnings.extend(doubtful.map(doubt_warning));
+    restore.warnings.extend(doubtful.map(Backup::doubt_warning));
     restore.backup = of_main.into_iter().max_by_key(|backup| backup.at);
     Ok(())
 }

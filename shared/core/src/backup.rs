@@ -40,6 +40,15 @@ impl Backup {
         }
     }
 
+    /// What people are told if it is doubtful.
+    pub fn doubt_warning(&self) -> String {
+        format!(
+            "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data and \
+             began anew.",
+            self.at
+        )
+    }
+
     /// The backups of a cluster. Copies of snapshots aren't among them, because nobody knows how old their data is.
     pub fn of_cluster(etcd: &Cluster, folders: &[Folder]) -> Vec<Self> {
         let mut backups = Vec::new();
