@@ -7,7 +7,7 @@ SHELL := bash
 .NOTPARALLEL:
 
 # Always use the same packages and targets. Otherwise cargo may enable other features, and compile the SDKs again.
-CARGO_FLAGS := --locked --workspace --all-targets
+CARGO_FLAGS := --locked --workspace --tests
 FUNCTIONS := converge audit restore undelete
 PYTHON := .venv/bin/python
 # pip doesn't compile the packages. If Python couldn't keep its byte code either, each test process would compile moto again.
@@ -28,7 +28,7 @@ demo: ## Lose a cluster's etcd and restore it, on an emulated AWS; no account ne
 .PHONY: test
 test: ## Run all tests
 	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
-	cargo build $(CARGO_FLAGS) & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
+	cargo build $(CARGO_FLAGS) --bins & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
 	cargo test $(CARGO_FLAGS) --quiet
 	$(PYTHON) -m pytest -q -n auto --maxprocesses 8 tests
 
@@ -40,12 +40,14 @@ bench: .venv/installed ## Compare the speed of the functions with boto3 and Terr
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed ## Check format, Rust code, the template, and links in the documentation
 	cargo fmt --all --check
-	cargo clippy $(CARGO_FLAGS) -- -D warnings
+	cargo clippy $(CARGO_FLAGS) --bins -- -D warnings
 	$(SAM_ENVIRONMENT) sam validate --lint
 	$(PYTHON) tests/links.py
 
 .PHONY: package
 package: .venv-sam/installed ## Build the archive of a release, dist/etcd-backup.tar.gz
+	@# These are large, and nothing else needs them.
+	.venv-sam/bin/python -m pip install --quiet --disable-pip-version-check cargo-lambda==1.9.2 ziglang==0.17.1
 	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip
 	$(SAM_ENVIRONMENT) python deployment/package.py
 
