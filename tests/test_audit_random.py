@@ -8,7 +8,7 @@ import os
 import random
 import re
 import shlex
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -69,7 +69,10 @@ class Day:
         self.expect("volume_missing")
 
     def fail_snapshots(self):
-        """The daily one and two hourly ones."""
+        """The daily one and two hourly ones. Twice in four days would be retention_wrong, which has tests of its own."""
+        if self.aws.now - getattr(self.cluster, "failed_at", datetime.min) <= timedelta(days=4):
+            return
+        self.cluster.failed_at = self.aws.now
         self.aws.planned_snapshots[self.cluster.volumes[self.member]] = ["error"] * 3
         self.expect("snapshot_missing", self.member)
 
