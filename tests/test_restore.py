@@ -1312,26 +1312,18 @@ def test_a_refusal_changes_nothing(aws, arrange, event, error, message):
         run_commands(aws, refused.value.message, "invoke ")
 
 
-def test_the_command_for_a_master_without_a_group_terminates_it(aws):
-    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
-    cluster.back_up()
-    [master] = cluster.masters
-    detach_master(aws, cluster)
-    with pytest.raises(FunctionError) as refused:
-        plan(aws, cluster)
-    run_commands(aws, refused.value.message)
-    aws.advance(minutes=5)
-    assert master not in cluster.masters
-    assert plan(aws, cluster)["stage"] == "planned"
-
-
-def test_the_command_for_a_second_volume_also_terminates_the_master_that_has_it(aws):
-    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
-    cluster.back_up()
-    [master] = cluster.masters
+def attach_second_volume(aws, cluster):
     duplicate_member(aws, cluster)
     *_, second = aws.ec2.volumes
-    aws.ec2.attach_volume(second, master, "/dev/xvdz")
+    aws.ec2.attach_volume(second, cluster.masters[0], "/dev/xvdz")
+
+
+@pytest.mark.parametrize("arrange", [detach_master, attach_second_volume])
+def test_the_command_in_the_message_terminates_a_master_that_is_in_the_way(aws, arrange):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    [master] = cluster.masters
+    arrange(aws, cluster)
     with pytest.raises(FunctionError) as refused:
         plan(aws, cluster)
     run_commands(aws, refused.value.message)
