@@ -3,7 +3,7 @@
     def test_x(aws):
         cluster = aws.cluster("k8s.mycompany.tld")
         cluster.back_up()
-        answer = aws.restore({"cluster": cluster.name})
+        answer = aws.plan_and_restore({"cluster": cluster.name})
         assert answer["stage"] == "done"
 
 The time is emulated, also for the functions. Each test starts at 2026-11-22T07:30:00Z. The clock stands still while a
@@ -24,14 +24,15 @@ The functions are the binaries in target/debug. Run `cargo build` first.
 
 A schedule that runs every minute goes on with unfinished restores:
 
-    aws.restore({"cluster": "..."})         like aws.invoke("restore", ...), but waits until the restore is done or has a
-                                            problem. Returns the last answer
-    aws.finish_restore("...")               the same for a restore that has begun. Its function may have been killed
+    aws.restore({"cluster": "..."})         like aws.invoke("restore", ...), but waits until the restore has ended or has a
+                                            problem. Returns the last answer. This event only restores a lost cluster
+    aws.plan_and_restore({"cluster": "..."})   makes a plan with these fields, carries it out, and waits in the same way
+    aws.finish_restore("...")               only waits, for a restore that has begun. Its function may have been killed
     with aws.schedule():                    lets the schedule run while the test does something else
 
     run_bash(aws, script)                   runs a script with `aws lambda invoke` and `sleep`; see bash.py
 
-The first three accept `settings`, and `lost_runs=5` to leave out every fifth run. Runs that fail or are killed stop nothing.
+They accept `settings`, and `lost_runs=5` to leave out every fifth run. Runs that fail or are killed stop nothing.
 
 A function's process handles several invocations, unless it is killed or the settings change. If two invocations run at
 the same time, each has its own process.
@@ -91,9 +92,9 @@ import written_volume
 from emulated_aws.aws import EmulatedAws
 from fleet import Cluster, make_cluster, make_kops_fleet
 from function import ROOT, Function, FunctionError, Invocation
-from restore_rules import RestoreRules
+from restore_rules import RestoreRules, event_to_carry_out
 
-STAGES_ON_THE_WAY = ("reading", "creating_volumes", "replacing_masters", "starting_etcd")
+STAGES_ON_THE_WAY = ("creating_volumes", "replacing_masters", "starting_etcd")
 SCHEDULED_EVENT = json.loads((ROOT / "events/converge/scheduler.json").read_text())
 
 # The garbage collectors of Python and of Terraform would go through the large models of AWS again and again.
@@ -134,13 +135,18 @@ class Aws(EmulatedAws):
         return self._function(name, {**self.default_settings(), **(settings or {})}).invoke(event, timeout_seconds)
 
     def restore(self, event: dict[str, Any], lost_runs: int = 0, **options: Any) -> Any:
-        """Sends an event to `restore`, and waits until the restore is done or has a problem."""
+        """Sends an event to `restore`, and waits until the restore has ended or has a problem."""
         with self.schedule(lost_runs, **options):
             answer = self.invoke("restore", event, **options)
             return answer if _is_over(answer) else self._wait_for_restore(answer["cluster"], answer["restore_id"], options)
 
+    def plan_and_restore(self, event: dict[str, Any], lost_runs: int = 0, **options: Any) -> Any:
+        """Makes a plan with the fields of an event, carries it out, and waits like `restore`."""
+        plan = self.invoke("restore", {**event, "action": "plan"}, **options)
+        return self.restore(event_to_carry_out(plan), lost_runs, **options)
+
     def finish_restore(self, cluster: str, lost_runs: int = 0, **options: Any) -> Any:
-        """Waits until the cluster's latest restore is done or has a problem."""
+        """Waits until the cluster's latest restore has ended or has a problem."""
         with self.schedule(lost_runs, **options):
             return self._wait_for_restore(cluster, None, options)
 

@@ -12,7 +12,8 @@ from emulated_aws.masters import found_by_masters
 from fleet import Cluster
 from written_volume import check_written_volumes, revision_of
 
-_FORBIDDEN = ("DeleteVolume", "DeleteSnapshot", "DetachVolume", "SuspendProcesses", "ResumeProcesses", "SetDesiredCapacity")
+UNUSED = "etcd-backup/unused"
+_FORBIDDEN = ("DetachVolume", "SuspendProcesses", "ResumeProcesses", "SetDesiredCapacity")
 
 
 class RestoreRules:
@@ -21,7 +22,9 @@ class RestoreRules:
     - Masters never find two volumes for one member.
     - A restored member never runs at the same time as a member whose volume was replaced.
     - The revision of the etcd cluster `main` never goes back, unless `copies_volumes` is true.
-    - No volume and no snapshot is deleted, and no autoscaling group is changed.
+    - Only volumes and snapshots with the tag `etcd-backup/unused` are deleted.
+    - No volume has that tag if masters or kops find it. kops finds it by its `Name`.
+    - No volume is detached, and no autoscaling group is changed.
     """
 
     copies_volumes = False
@@ -36,12 +39,19 @@ class RestoreRules:
         self._replaced_at: dict[str, datetime] = {}
         # The volumes and the revision of each cluster's etcd cluster `main`. Tests may put other data on a volume.
         self._revisions: dict[str, tuple[set[str], int]] = {}
+        aws.before_each_call.append(self._look_before)
         aws.after_each_call.append(self._look)
 
     def check(self) -> None:
         assert not self.broken, self.broken
         changed = self.changed_by_others
         assert not [found for found in self._aws.violations if not any(id in found["duplicate"] for id in changed)]
+
+    def _look_before(self, call: Call) -> None:
+        if call.operation in ("DeleteVolume", "DeleteSnapshot"):
+            ec2, id = self._aws.ec2, call.parameters.get("VolumeId") or call.parameters["SnapshotId"]
+            if (id in ec2.volumes or id in ec2.snapshots) and UNUSED not in ec2.tags[id]:
+                self.broken.append(f"call {call.number} deletes {id}, which isn't tagged as unused")
 
     def _look(self, call: Call) -> None:
         if call.operation in _FORBIDDEN:
@@ -51,6 +61,9 @@ class RestoreRules:
         attached: dict[tuple[str, str], list[str]] = {}
         for id, volume in self._aws.ec2.volumes.items():
             found = [(cluster, member.partition("/")[0]) for cluster, member in found_by_masters(self._aws, id)]
+            tags = self._aws.ec2.tags[id]
+            if UNUSED in tags and (found or "Name" in tags):
+                self.broken.append(f"call {call.number}: masters or kops find {id}, which is tagged as unused")
             if found:
                 self._etcd_clusters[id] = found[0]
                 self._replaced_at.pop(id, None)
@@ -92,6 +105,11 @@ def invoke_offered(aws: Any, message: str) -> Any:
     answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, f"{runbook_functions('')}jq() {{ cat; }}\n{command}"))
     assert "errorType" not in answer, answer
     return answer
+
+
+def event_to_carry_out(answer: dict[str, Any]) -> dict[str, str]:
+    """The event that carries out the plan in an answer, or goes on with its restore."""
+    return {"cluster": answer["cluster"], "action": "restore", "restore_id": answer["restore_id"]}
 
 
 def volumes_of(answer: dict[str, Any], which: str = "new_volume_id") -> dict[str, str | None]:
