@@ -8,15 +8,29 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from emulated_aws.aws import EmulatedAws
 from emulated_aws.ebs import renewed
 from emulated_aws.ec2 import tag_list, volume_state
 from emulated_aws.masters import ETCD_TAG, WatchedCluster, kops_tags, look_for_volumes, masters
-from images import database_in, sound_image
+from images import database_in, read_file, sound_image
+from written_volume import etcd_on
 
 # The version of kops that the tests use by default.
 KOPS = "1.36"
 FLEETS = Path(__file__).parent / "fixtures/fleets.json"
+# Each spec has this. No message and no log may quote it.
+SECRET_IN_SPEC = "hunter2-of-the-proxy"
+# The fields of a member in the spec, and the values for which kops leaves them out.
+_IN_SPEC = {
+    "encrypted": ("encryptedVolume", False),
+    "kms_key_id": ("kmsKeyId", None),
+    "size": ("volumeSize", 20),
+    "type": ("volumeType", "gp3"),
+    "iops": ("volumeIops", None),
+    "throughput": ("volumeThroughput", None),
+}
 
 
 class Cluster:
@@ -76,7 +90,7 @@ class Cluster:
     def write_control_files(self, bucket: str, prefix: str = "", region: str = EmulatedAws.region) -> str:
         """Writes what kops and etcd-manager keep in the state store, with a backup of now. Returns the store.
 
-        The bucket is created if it doesn't exist.
+        The bucket is created if it doesn't exist. From now on, masters make a backup when they have started etcd.
         """
         s3 = self._aws.boto("s3", region)
         if bucket not in [found["Name"] for found in s3.list_buckets()["Buckets"]]:
@@ -92,23 +106,87 @@ class Cluster:
                 s3.put_object(Bucket=bucket, Key=f"{control}/{name}", Body=json.dumps(content))
         store = f"s3://{bucket}/{prefix}".rstrip("/")
         self.back_up_by_kops(store, region)
+        self._aws.after_attaching[self.name] = lambda etcd_cluster, id: self._start_etcd(store, region, etcd_cluster, id)
         return store
 
-    def back_up_by_kops(self, store: str, region: str = EmulatedAws.region) -> str:
+    def write_spec(
+        self,
+        store: str,
+        region: str = EmulatedAws.region,
+        *,
+        kubernetes: str = "1.34.3",
+        etcd: str = "3.5.21",
+        backup_store: str | None = None,
+        **member: Any,
+    ) -> None:
+        """Writes cluster-completed.spec, with the members and volumes of the cluster's configuration.
+
+        `backup_store` is the folder with the backups of all etcd clusters. `member` has other fields for each member,
+        such as `encryptedVolume=True`.
+        """
+        members: dict[str, list[dict[str, Any]]] = {}
+        for volume in self._wanted:
+            [(key, value)] = [tag for tag in volume["tags"].items() if tag[0].startswith(ETCD_TAG)]
+            name = value.partition("/")[0]
+            found = {"name": name, "instanceGroup": f"control-plane-{volume['zone']}-{name}"}
+            found |= {field: volume[option] for option, (field, default) in _IN_SPEC.items() if volume.get(option) not in (None, default)}
+            members.setdefault(key.removeprefix(ETCD_TAG), []).append(found | member)
+        backups = backup_store or f"{store.rstrip('/')}/{self.name}/backups/etcd"
+        spec = {
+            "egressProxy": {"httpProxy": {"host": f"admin:{SECRET_IN_SPEC}@proxy.mycompany.tld", "port": 3128}},
+            "etcdClusters": [
+                {"name": name, "version": etcd, "backups": {"backupStore": f"{backups}/{name}"}, "etcdMembers": found}
+                for name, found in members.items()
+            ],
+            "kubernetesVersion": kubernetes,
+        }
+        cluster = {"apiVersion": "kops.k8s.io/v1alpha2", "kind": "Cluster", "metadata": {"name": self.name}, "spec": spec}
+        self._aws.boto("s3", region).put_object(**self.file_in(store, "cluster-completed.spec"), Body=yaml.safe_dump(cluster))
+
+    def file_in(self, store: str, path: str) -> dict[str, str]:
+        """`Bucket` and `Key` of a file in the cluster's folder in the state store."""
+        bucket, _, prefix = store.rstrip("/").removeprefix("s3://").partition("/")
+        return {"Bucket": bucket, "Key": f"{prefix}/{self.name}/{path}".lstrip("/")}
+
+    def back_up_by_kops(self, store: str, region: str = EmulatedAws.region, etcd: str = "3.5.1") -> str:
         """Writes a backup of each etcd cluster to the state store, like etcd-manager every 15 minutes. Returns its name."""
-        bucket, _, prefix = store.removeprefix("s3://").partition("/")
         name = f"{self._aws.now:%Y-%m-%dT%H:%M:%SZ}-000042"
-        for member, id in self.volumes.items():
-            etcd_cluster = member.partition("/")[0]
-            folder = f"{prefix}/{self.name}/backups/etcd/{etcd_cluster}/{name}".lstrip("/")
-            database = renewed(database_in(self._aws.ec2.volumes[id].image), self._aws.now)
-            meta = {"timestamp": "1638935701000000000", "clusterSpec": {"memberCount": 3, "etcdVersion": "3.5.1"}}
-            s3 = self._aws.boto("s3", region)
-            # The SHA-256 is behind the database.
-            backup = gzip.compress(database + hashlib.sha256(database).digest(), 1)
-            s3.put_object(Bucket=bucket, Key=f"{folder}/etcd.backup.gz", Body=backup)
-            s3.put_object(Bucket=bucket, Key=f"{folder}/_etcd_backup.meta", Body=json.dumps(meta))
+        images = {member.partition("/")[0]: self._aws.ec2.volumes[id].image for member, id in self.volumes.items()}
+        for etcd_cluster, image in images.items():
+            self._write_backup(store, region, f"{etcd_cluster}/{name}", database_in(image), etcd)
         return name
+
+    def _write_backup(self, store: str, region: str, folder: str, database: bytes, etcd: str) -> None:
+        database = renewed(database, self._aws.now)
+        # The version at the top is the one that ran. The one in `clusterSpec` is only the wanted one.
+        meta = {"etcdVersion": etcd, "timestamp": "1638935701000000000", "clusterSpec": {"memberCount": 3, "etcdVersion": "3.5.1"}}
+        # The SHA-256 is behind the database.
+        backup = gzip.compress(database + hashlib.sha256(database).digest(), 1)
+        for name, content in {"etcd.backup.gz": backup, "_etcd_backup.meta": json.dumps(meta)}.items():
+            self._aws.boto("s3", region).put_object(**self.file_in(store, f"backups/etcd/{folder}/{name}"), Body=content)
+
+    def _start_etcd(self, store: str, region: str, etcd_cluster: str, volume_id: str) -> None:
+        """If the volume that was just attached completes a quorum, etcd-manager starts etcd and soon makes a backup."""
+        aws, image = self._aws, self._aws.ec2.volumes[volume_id].image
+        etcd = etcd_on(image)
+        if etcd is None:
+            return
+        quorum = etcd.members // 2 + 1
+
+        def running() -> int:
+            found = [ids for member, ids in self.findable().items() if member.startswith(f"{etcd_cluster}/")]
+            volumes = [aws.ec2.volumes[id] for ids in found for id in ids]
+            attached = [volume for volume in volumes if volume.attachment and volume.attachment.instance.state == "running"]
+            return sum(etcd_on(volume.image) == etcd for volume in attached)
+
+        def back_up() -> None:
+            spec = self.file_in(store, f"backups/etcd/{etcd_cluster}/control/etcd-cluster-spec")
+            if running() >= quorum and _exists(aws.boto("s3", region), spec):
+                database = read_file(image, f"/data/{etcd.token}/member/snap/db")
+                self._write_backup(store, region, f"{etcd_cluster}/{aws.now:%Y-%m-%dT%H:%M:%SZ}-000001", database, etcd.version)
+
+        if running() == quorum:
+            aws.clock.after(aws.first_backup_seconds[etcd_cluster != "main"], back_up)
 
     def update_by_kops(self, **changes: Any) -> None:
         """Does the same to etcd volumes as `kops update cluster --yes` (`upup/pkg/fi/cloudup/awstasks/ebsvolume.go`).
@@ -133,6 +211,14 @@ class Cluster:
                 _create_volume(self._aws, wanted)
             elif len(found) == 1:
                 self._aws.boto("ec2").create_tags(Resources=found, Tags=tag_list(wanted["tags"]))
+
+
+def _exists(s3: Any, file: dict[str, str]) -> bool:
+    try:
+        s3.head_object(**file)
+    except s3.exceptions.ClientError:
+        return False
+    return True
 
 
 def make_cluster(aws: EmulatedAws, name: str, **options: Any) -> Cluster:

@@ -3,11 +3,13 @@
 Each cluster is created with sound data on its volumes (`sound_image`). Tests can replace it:
 
     put_on(aws, cluster, {"main/a": path})                from now on, snapshots of this volume have this data
+    with_objects(image, tmp_path, node("i-0a", "v1.33.4"))   a copy of an image with more objects of Kubernetes
 """
 
 import gzip
 import json
 import os
+import re
 import shutil
 import subprocess
 import tarfile
@@ -23,12 +25,18 @@ from function import ROOT
 
 FIXTURES = ROOT / "tests/fixtures"
 _UNPACKED = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "etcd-images"
+# The beginning of a ClusterRole's record in the database: its key, its revisions and version, and the size of its value.
+_CLUSTER_ROLE = re.compile(
+    rb"\n./registry/clusterroles/[\w:.-]+(?P<revisions>(?:[\x10\x18\x20][\x80-\xff]*[\0-\x7f]){3})\*(?P<size>[\x80-\xff][\0-\x7f])",
+    re.DOTALL,
+)
 
 
-def put_on(aws: Any, cluster: Any, images: dict[str, Path]) -> None:
+def put_on(aws: Any, cluster: Any, images: dict[str, Path | None]) -> None:
+    """None makes a volume blank."""
     for member, volume_id in cluster.volumes.items():
         if member in images:
-            aws.ec2.volumes[volume_id].image = str(images[member])
+            aws.ec2.volumes[volume_id].image = images[member] and str(images[member])
 
 
 def sound_image(etcd_cluster: str, members: Iterable[str], member: str) -> Path:
@@ -128,6 +136,52 @@ def damaged(image: Path, directory: Path) -> Path:
             file.seek(at + 16)
             file.write(b"\xff" * 64)
     return copy
+
+
+def with_objects(image: Path, directory: Path, objects: dict[str, bytes]) -> Path:
+    """A copy of a sound image of `main` with these keys and values. Each takes the place and the size of a ClusterRole."""
+    copy = Path(tempfile.mkdtemp(dir=directory)) / image.name
+    subprocess.run(["cp", "--sparse=always", image, copy], check=True)
+    left = list(objects.items())
+    with copy.open("r+b") as file:
+        for at, page in _pages(image):
+            for role in _CLUSTER_ROLE.finditer(page):
+                end = role.end() + (role["size"][0] & 127 | role["size"][1] << 7)
+                if left and end <= len(page) and (record := _padded(*left[-1], role["revisions"], end - role.start())):
+                    os.pwrite(file.fileno(), record, at + role.start())
+                    left.pop()
+    assert not left, f"there is no room for {left}"
+    return copy
+
+
+def _padded(key: str, value: bytes, revisions: bytes, size: int) -> bytes | None:
+    """etcd's record of a key with exactly this size, if there is one. The padding is a field that Kubernetes ignores."""
+    records = (message((1, key.encode())) + revisions + message((5, value + message((15, bytes(n))))) for n in range(size))
+    return next((record for record in records if len(record) == size), None)
+
+
+def node(name: str, kubelet: str = "v1.34.3", is_master: bool = True, instance: str = "i-0123456789abcdef0") -> dict[str, bytes]:
+    """The key and the value of a Node."""
+    role = message((1, b"node-role.kubernetes.io/" + (b"control-plane" if is_master else b"node")), (2, b""))
+    spec = message((3, f"aws:///eu-west-2a/{instance}".encode()))
+    status = message((7, message((7, kubelet.encode()))))
+    return {f"/registry/minions/{name}": _object("v1", "Node", message((1, name.encode()), (11, role)), spec, status)}
+
+
+def attached_volume(name: str, volume_id: str, node: str) -> dict[str, bytes]:
+    """The keys and values of a PersistentVolume and of its VolumeAttachment, which have the same name."""
+    metadata, driver = message((1, name.encode())), (1, b"ebs.csi.aws.com")
+    volume = message((2, message((22, message(driver, (2, volume_id.encode()))))))
+    attachment = message(driver, (2, metadata), (3, node.encode()))
+    return {
+        f"/registry/persistentvolumes/{name}": _object("v1", "PersistentVolume", metadata, volume),
+        f"/registry/volumeattachments/{name}": _object("storage.k8s.io/v1", "VolumeAttachment", metadata, attachment),
+    }
+
+
+def _object(version: str, kind: str, *parts: bytes) -> bytes:
+    """An object as the API server stores it. `parts` are its metadata, its spec and its status."""
+    return b"k8s\0" + message((1, message((1, version.encode()), (2, kind.encode()))), (2, message(*enumerate(parts, 1))))
 
 
 def volume_with(data: Path, directory: Path, size: str = "256M") -> Path:

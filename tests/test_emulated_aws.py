@@ -8,6 +8,7 @@ from botocore.exceptions import ClientError
 
 import fleet
 from bash import run_bash
+from images import put_on, sound_image
 
 TRUST = '{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":"sts:AssumeRole","Principal":{"Service":"dlm.amazonaws.com"}}]}'
 SCHEDULE = {
@@ -410,3 +411,33 @@ def test_a_schedule_runs_while_a_script_polls(aws, monkeypatch):
     aws.advance(minutes=5)
     assert printed == "restore {'action': 'status'} after 3 runs\n"
     assert runs == [("restore", "aws.scheduler", timedelta(minutes=minute)) for minute in (1, 2, 4)]
+
+
+def test_only_a_volume_that_is_not_busy_can_be_deleted(aws):
+    ec2, cluster = aws.boto("ec2"), aws.cluster(masters=1, etcd_clusters=("main",))
+    snapshot = cluster.back_up()["main/a"]
+    tags = [{"ResourceType": "volume", "Tags": [{"Key": "etcd-backup/unused", "Value": "1"}]}]
+    id = ec2.create_volume(AvailabilityZone="eu-west-2a", SnapshotId=snapshot, TagSpecifications=tags)["VolumeId"]
+    found = ec2.describe_volumes(Filters=[{"Name": "tag:etcd-backup/unused", "Values": ["1"]}])["Volumes"]
+    assert [volume["VolumeId"] for volume in found] == [id]
+    assert error_of(ec2.delete_volume, VolumeId=cluster.volumes["main/a"]) == "VolumeInUse"
+    assert error_of(ec2.delete_volume, VolumeId=id) == "IncorrectState"
+    aws.advance(seconds=aws.volume_creating_seconds)
+    ec2.delete_volume(VolumeId=id)
+    ec2.delete_snapshot(SnapshotId=snapshot)
+    assert error_of(ec2.delete_volume, VolumeId=id) == "InvalidVolume.NotFound"
+    assert error_of(ec2.delete_snapshot, SnapshotId=snapshot) == "InvalidSnapshot.NotFound"
+
+
+def test_new_masters_make_one_backup_of_each_etcd_cluster_that_can_start(aws):
+    cluster = aws.cluster(etcd_clusters=("main", "events", "cilium", "leases"))
+    store = cluster.write_control_files("my-kops-state")
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.masters)
+    aws.boto("s3").delete_object(**cluster.file_in(store, "backups/etcd/leases/control/etcd-cluster-spec"))
+    cluster.lose_volumes("main/a", "events/a", "events/b")
+    cluster.update_by_kops()
+    put_on(aws, cluster, {"cilium/a": sound_image("main", "abc", "a"), "cilium/b": sound_image("cilium", "abcde", "b")})
+    aws.advance(hours=1)
+    assert len(cluster.attached()) == 12
+    files = [file["Key"] for file in aws.boto("s3").list_objects_v2(Bucket="my-kops-state")["Contents"]]
+    assert [file.split("/")[3] for file in files if file.endswith("-000001/_etcd_backup.meta")] == ["main"]

@@ -3,7 +3,7 @@
 import re
 import subprocess
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from images import database_in, files_in, read_file
 
@@ -17,6 +17,24 @@ def is_accepted(volume: Any) -> bool:
     # etcd-manager doesn't mount a file system that resize2fs can't adapt.
     fits = blocks is not None and int(blocks[1]) * 4096 == volume.size << 30
     return result.returncode == 0 and fits and "state" in files_in(volume.image, "/")
+
+
+class Etcd(NamedTuple):
+    """The etcd cluster that the data on a volume belongs to."""
+
+    token: str
+    members: int
+    version: str
+
+
+@lru_cache(maxsize=256)
+def etcd_on(image: str | None) -> Etcd | None:
+    """What /state says. None if etcd-manager would start nothing on this volume."""
+    state = fields(read_file(image, "/state")) if image else {}
+    if 2 not in state:
+        return None
+    spec = fields(state[2][0])
+    return Etcd(spec[5][0].decode(), len(spec[7]), state[3][0].decode())
 
 
 def check_written_volumes(aws: Any, cluster: str, etcd_cluster: str, volumes: dict[str, str]) -> None:

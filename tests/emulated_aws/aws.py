@@ -90,6 +90,8 @@ class EmulatedAws:
         self.snapshot_pending_seconds = 30.0
         self.terminating_seconds = 40.0
         self.launching_seconds = 60.0
+        # From a quorum of attached volumes to etcd-manager's first backup: for `main`, and for other etcd clusters.
+        self.first_backup_seconds = (50.0, 15.0)
         # The delay until DescribeVolumes and DescribeInstances show a change.
         self.reads_lag_seconds = 0.0
         # The final states of the next volumes: "available", "creating", "error" or "vanished".
@@ -104,6 +106,8 @@ class EmulatedAws:
         self.unusable_keys: set[str] = set()
         self.encrypts_by_default = False
         self.damaged_blocks: list[Callable[[bytes], bytes]] = []
+        # Changes each block on its way into a written snapshot, after its checksum was checked.
+        self.change_written_block: Callable[[bytes], bytes] = lambda block: block
 
         # The images of snapshots that functions write.
         self.images = tempfile.TemporaryDirectory(prefix="written-snapshots-")
@@ -111,6 +115,8 @@ class EmulatedAws:
         self.volume_tokens: dict[str, tuple[Any, dict[str, Any]]] = {}
         self.watched_clusters: dict[str, masters.WatchedCluster] = {}
         self.masters_look_soon = False
+        # By cluster: what happens after a master has attached a volume. It gets the etcd cluster and the volume's id.
+        self.after_attaching: dict[str, Callable[[str, str], object]] = {}
         self.policies: dict[str, dlm.Policy] = {}
         # How long after its scheduled time a run of DLM begins: at least and at most. In reality, it may take an hour.
         self.dlm_delay_seconds = (120, 300)

@@ -195,7 +195,12 @@ def _to_xml(shape: Shape, value: Any) -> str:
         return "true" if value else "false"
     if isinstance(value, datetime):
         return value.isoformat(timespec="milliseconds") + "Z"
-    return escape(str(value))
+    return without_control_codes(escape(str(value)))
+
+
+def without_control_codes(xml: str) -> str:
+    """AWS writes control codes in names and tags as references, such as `&#x1b;`."""
+    return re.sub(r"[\0-\x08\x0b-\x1f]", lambda code: f"&#x{ord(code[0]):x};", xml)
 
 
 def _item_to_xml(shape: Shape, item: Any) -> str:

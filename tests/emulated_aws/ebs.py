@@ -130,7 +130,7 @@ def put_block(aws: "EmulatedAws", call: Call) -> Answer:
     if headers["x-amz-checksum"] != checksum:
         raise AwsError("ValidationException", "The checksum is wrong.", Reason="INVALID_CONTENT_ENCODING")
     with open(snapshot.image, "r+b") as image:
-        os.pwrite(image.fileno(), data, index * BLOCK_BYTES)
+        os.pwrite(image.fileno(), aws.change_written_block(data), index * BLOCK_BYTES)
     snapshot.written.add(index)
     return Answer(201, {"x-amz-Checksum": checksum, "x-amz-Checksum-Algorithm": "SHA256"}, b"")
 

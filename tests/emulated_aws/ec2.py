@@ -255,6 +255,33 @@ def _check_source(aws: "EmulatedAws", snapshot_id: str, size: int | None) -> Non
         raise AwsError("InvalidParameterValue", message)
 
 
+# Deleting snapshots and volumes
+
+
+def delete_volume(aws: "EmulatedAws", call: Call) -> Item:
+    id = call.parameters["VolumeId"]
+    if id not in aws.ec2.volumes:
+        raise _not_found(id)
+    volume = aws.ec2.volumes[id]
+    if volume.attachment:
+        raise AwsError("VolumeInUse", f"Volume {id} is currently attached to {volume.attachment.instance_id}")
+    if volume_state(volume) == "creating":
+        raise AwsError("IncorrectState", f"The volume '{id}' is 'creating'.")
+    aws.ec2.delete_volume(id)
+    aws.ec2.tags.pop(id, None)
+    return {}
+
+
+def delete_snapshot(aws: "EmulatedAws", call: Call) -> Item:
+    """Deletes a snapshot, also one that is pending. Volumes that were made of it keep their data."""
+    id = call.parameters["SnapshotId"]
+    if id not in aws.ec2.snapshots:
+        raise _not_found(id)
+    aws.ec2.delete_snapshot(id)
+    aws.ec2.tags.pop(id, None)
+    return {}
+
+
 # Tags
 
 
@@ -343,6 +370,8 @@ OPERATIONS = {
         "DescribeInstances": describe_instances,
         "CreateSnapshot": create_snapshot,
         "CreateVolume": create_volume,
+        "DeleteVolume": delete_volume,
+        "DeleteSnapshot": delete_snapshot,
         "CreateTags": create_tags,
         "DeleteTags": delete_tags,
         "TerminateInstances": terminate_instances,

@@ -215,6 +215,8 @@ def look_for_volumes(aws: "EmulatedAws", cluster: WatchedCluster, master: Any) -
                 device = next(device for device in devices if device not in master.block_device_mapping)
                 aws.ec2.attach_volume(volume.id, master.id, device)
                 master.etcd_clusters = {*getattr(master, "etcd_clusters", set()), etcd_cluster}
+                if action := aws.after_attaching.get(cluster.name):
+                    action(etcd_cluster, volume.id)
                 fill_blank_members(aws, cluster.name, etcd_cluster)
                 break
 

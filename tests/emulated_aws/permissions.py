@@ -112,7 +112,9 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 
 _OPERATORS = {
     "StringEquals": str.__eq__,
+    "StringNotEquals": str.__eq__,
     "StringLike": _is_like,
+    "StringNotLike": _is_like,
     "ArnEquals": _is_like,
     "ArnLike": _is_like,
     "Bool": lambda value, wanted: value.lower() == wanted.lower(),
@@ -130,9 +132,10 @@ def _holds(name: str, values: list[str], wanted: list[str]) -> bool:
     among, operator, if_exists = _parse_operator(name)
     if operator == "Null":
         return (wanted == ["true"]) == (not values)
+    is_negated = "Not" in operator
     if not values:
-        return if_exists or among == "ForAllValues"
-    matches = [any(_OPERATORS[operator](value, pattern) for pattern in wanted) for value in values]
+        return if_exists or among == "ForAllValues" or (is_negated and not among)
+    matches = [any(_OPERATORS[operator](value, pattern) for pattern in wanted) != is_negated for value in values]
     return all(matches) if among == "ForAllValues" else any(matches)
 
 
@@ -147,6 +150,12 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
             return _needs_of_create_volume(aws, parameters)
         case "ec2" if call.operation in ("CreateTags", "DeleteTags"):
             return [_on_ec2_resource(aws, call, id, requested) for id in parameters["Resources"]]
+        case "ec2" if call.operation == "DeleteVolume":
+            return [_on_ec2_resource(aws, call, parameters["VolumeId"], {})]
+        case "ec2" if call.operation == "DeleteSnapshot":
+            snapshot = aws.ec2.snapshots.get(parameters["SnapshotId"])
+            parent = {"ec2:parentvolume": [_ec2_arn(aws, snapshot.volume_id)]} if snapshot else {}
+            return [_on_ec2_resource(aws, call, parameters["SnapshotId"], parent)]
         case "ec2" if call.operation == "TerminateInstances":
             return [_on_ec2_resource(aws, call, id, {}) for id in parameters["InstanceIds"]]
         case "ec2" if call.operation == "CreateSnapshot":
@@ -155,8 +164,7 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
             return resources + _needs_of_new_tags(call.operation, _ec2_arn(aws, "snap-*"), tags)
         case "ebs" if call.operation == "StartSnapshot":
             snapshot, tags = _ec2_arn(aws, "snap-*"), parameters.get("Tags", [])
-            context = {f"aws:requesttag/{tag['Key']}".lower(): [tag["Value"]] for tag in tags}
-            return [Need(call.name, snapshot, context), *_needs_of_new_tags(call.operation, snapshot, tags)]
+            return [Need(call.name, snapshot, requested), *_needs_of_new_tags(call.operation, snapshot, tags)]
         case "ebs":
             return [_on_ec2_resource(aws, call, parameters["SnapshotId"], {})]
         case "dlm":
@@ -210,8 +218,9 @@ def _needs_of_keys(aws: "EmulatedAws", call: Call) -> list[Need]:
 
 def _requested_tags(parameters: dict[str, Any]) -> Context:
     tags = parameters.get("Tags") or []
-    keys = list(tags) if isinstance(tags, dict) else [tag["Key"] for tag in tags]
-    return {"aws:tagkeys": keys} if keys else {}
+    tags = tags if isinstance(tags, dict) else {tag["Key"]: tag.get("Value", "") for tag in tags}
+    values = {f"aws:requesttag/{key}".lower(): [value] for key, value in tags.items()}
+    return {"aws:tagkeys": list(tags), **values} if tags else {}
 
 
 def _resource_tags(tags: dict[str, str]) -> Context:

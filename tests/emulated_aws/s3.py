@@ -7,7 +7,7 @@ from moto.core.utils import get_service_model
 from moto.s3.models import s3_backends
 
 from .by_moto import answer_by_moto
-from .call import Answer, AwsError, Call
+from .call import Answer, AwsError, Call, without_control_codes
 
 if TYPE_CHECKING:
     from .aws import EmulatedAws
@@ -33,6 +33,8 @@ def check_region(aws: "EmulatedAws", call: Call) -> None:
 
 def answer(aws: "EmulatedAws", call: Call) -> Answer:
     answer = answer_by_moto(call)
+    if call.operation == "ListObjectsV2":
+        answer.body = without_control_codes(answer.body.decode()).encode()
     if call.operation in ("HeadObject", "GetObject") and answer.status == 200:
         bucket, name = bucket_of(aws, call), call.parameters["Key"]
         if expirations := sorted(_expirations(bucket, name)):
