@@ -8,11 +8,28 @@ use mkext4::RegionSink;
 /// Bytes in a block of a snapshot.
 pub(crate) const BLOCK_BYTES: usize = 512 * 1024;
 
-/// Passes each block to `send` as soon as all of its bytes are known. Blocks that have only zeros are left out.
+/// Passes each block to `send` as soon as all of its bytes are known. Blocks that have only unused space are left out.
 pub(crate) struct Blocks<Send> {
     send: Send,
-    /// By index: the contents, and how many bytes are known.
-    incomplete: BTreeMap<u64, (Vec<u8>, usize)>,
+    /// By index.
+    incomplete: BTreeMap<u64, Block>,
+}
+
+struct Block {
+    contents: Vec<u8>,
+    known_bytes: usize,
+    /// Whether it has part of a file or of the filesystem's structures, even if that part has only zeros.
+    is_used: bool,
+}
+
+impl Block {
+    fn new() -> Self {
+        Self {
+            contents: vec![0; BLOCK_BYTES],
+            known_bytes: 0,
+            is_used: false,
+        }
+    }
 }
 
 impl<Send: FnMut(u64, Vec<u8>) -> Result<()>> Blocks<Send> {
@@ -23,7 +40,7 @@ impl<Send: FnMut(u64, Vec<u8>) -> Result<()>> Blocks<Send> {
         }
     }
 
-    /// Adds bytes at an offset. `bytes` is `None` for zeros.
+    /// Adds bytes at an offset. `bytes` is `None` for unused space.
     fn add(&mut self, mut offset: u64, length: u64, mut bytes: Option<&[u8]>) -> Result<()> {
         let end = offset + length;
         while offset < end {
@@ -31,19 +48,19 @@ impl<Send: FnMut(u64, Vec<u8>) -> Result<()>> Blocks<Send> {
             let part = (end - offset).min((BLOCK_BYTES - within) as u64) as usize;
             if bytes.is_some() || part < BLOCK_BYTES {
                 let index = offset / BLOCK_BYTES as u64;
-                let empty = || (vec![0; BLOCK_BYTES], 0);
-                let (block, known) = self.incomplete.entry(index).or_insert_with(empty);
+                let block = self.incomplete.entry(index).or_insert_with(Block::new);
                 if let Some(bytes) = &mut bytes {
                     let (now, later) = bytes.split_at(part);
-                    block[within..within + part].copy_from_slice(now);
+                    block.contents[within..within + part].copy_from_slice(now);
+                    block.is_used = true;
                     *bytes = later;
                 }
-                *known += part;
-                if *known == BLOCK_BYTES
-                    && let Some((block, _)) = self.incomplete.remove(&index)
-                    && block.iter().any(|byte| *byte != 0)
+                block.known_bytes += part;
+                if block.known_bytes == BLOCK_BYTES
+                    && let Some(block) = self.incomplete.remove(&index)
+                    && block.is_used
                 {
-                    (self.send)(index, block)?;
+                    (self.send)(index, block.contents)?;
                 }
             }
             offset += part as u64;

@@ -18,6 +18,7 @@ use crate::protobuf::{Fields, Malformed, PROTOBUF, text, values};
 /// The API servers. They write these keys again within seconds.
 const API_SERVERS: &[u8] = b"/registry/masterleases/";
 
+/// A database file of etcd, open for reading.
 #[derive(Debug)]
 pub struct Database(bbolt::Database);
 
@@ -26,10 +27,13 @@ pub struct Database(bbolt::Database);
 pub struct Contents {
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster. `None` if it is encrypted.
     pub kubernetes_id: Option<String>,
+    /// The number of namespaces.
     pub namespaces: usize,
+    /// The number of pods in all namespaces.
     pub pods: usize,
     /// When a Lease was last renewed. Kubelets do this every 10 seconds. `None` if there are no Leases.
     pub renewed_at: Option<Timestamp>,
+    /// etcd's revision, which grows with each change.
     pub revision: u64,
     /// The names of etcd's members, such as `etcd-a`.
     pub members: Vec<String>,
@@ -38,7 +42,9 @@ pub struct Contents {
 /// A change of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
+    /// For example `/registry/pods/default/web`.
     pub key: &'a [u8],
+    /// The value as the API server has stored it. It may be a secret, so it must not be logged.
     pub value: &'a [u8],
     /// The revision of the change, and its number within that revision.
     revision: (u64, u64),
@@ -47,7 +53,7 @@ pub struct Entry<'a> {
     stored: (&'a [u8], &'a [u8]),
 }
 
-/// Receives an entry.
+/// Receives an entry. An error ends the reading.
 pub type Visit<'a> = dyn FnMut(&Entry) -> Result<(), ReadError> + 'a;
 
 impl Database {
@@ -173,6 +179,10 @@ impl Database {
 ///
 /// etcd starts with this revision. It answers watches of earlier revisions with an error, so that Kubernetes lists all
 /// objects again. The file works with etcd 3.2 to 3.7, because it lacks the entries that only some versions know.
+///
+/// # Errors
+///
+/// [`ReadError::Damaged`] if `source` is damaged, and [`ReadError::Unreadable`] if a file can't be read or written.
 pub fn write_database(
     source: Option<&Database>,
     revision: u64,

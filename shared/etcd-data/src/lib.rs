@@ -10,6 +10,8 @@
 //! [`ReadError::Unsupported`], never [`ReadError::Damaged`]. Only [`database::Database::for_each_live`] returns keys and
 //! values.
 
+#![warn(missing_docs)]
+
 pub mod database;
 pub mod member;
 pub mod protobuf;

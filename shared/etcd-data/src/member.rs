@@ -3,27 +3,32 @@
 //! A volume has etcd-manager's file `/state`, and etcd's data directory with the database and a log that only names the
 //! members. etcd-manager creates everything else.
 
+mod messages;
+
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 
 use mkext4::{FsBuilder, InodeCount, Meta, Options, ROOT};
+use prost::Message;
 use serde_json::json;
 
+use self::messages::{
+    ADD_NODE, CONF_CHANGE, ConfChange, ConfState, Entry, EtcdCluster, EtcdNode, EtcdState,
+    HardState, Metadata, Record, RecordType, Snapshot, SnapshotFile, SnapshotMetadata,
+    SnapshotRecord,
+};
 use crate::blocks::Blocks;
-use crate::protobuf::{bytes, number};
 
 /// The names of the log and of the snapshot at its beginning have the same format.
 const LOG: &str = "0000000000000000-0000000000000000.wal";
 const SNAPSHOT: &str = "0000000000000001-0000000000000001.snap";
 
-// The types of records in the log. Source: etcd, `server/storage/wal/wal.go`.
-const METADATA: u64 = 1;
-const ENTRY: u64 = 2;
-const STATE: u64 = 3;
-const CHECKSUM: u64 = 4;
-const SNAPSHOT_RECORD: u64 = 5;
+/// The raft term of the snapshot and of all entries.
+const TERM: u64 = 1;
+/// The raft index of the snapshot. The log's entries have the next ones.
+const SNAPSHOT_INDEX: u64 = 1;
 
 /// An etcd cluster that begins anew.
 #[derive(Clone, Debug)]
@@ -33,21 +38,22 @@ pub struct NewCluster {
     /// The ids of the cluster and of its first member. The other members have the next ones. It is also the time of the
     /// restore, in microseconds since 1970.
     pub id: u64,
-    pub members: Vec<Node>,
+    /// All members, in the same order for each volume.
+    pub members: Vec<Member>,
     /// The version of etcd that etcd-manager starts.
     pub etcd_version: String,
 }
 
 /// A member as etcd-manager names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Node {
+pub struct Member {
     /// `etcd-a`
     pub name: String,
     /// `https://etcd-a.internal.k8s.mycompany.tld:2380`
     pub peer_url: String,
 }
 
-impl Node {
+impl Member {
     /// The member `a` of the etcd cluster `main` of a kops cluster. `None` if kops has no such etcd cluster.
     ///
     /// Source: kops, `pkg/model/components/etcdmanager/model.go`.
@@ -68,7 +74,10 @@ impl Node {
 }
 
 impl NewCluster {
-    /// Writes the volume of a member. `send` gets the index and the contents of each block of 512 KiB that isn't empty.
+    /// Writes the volume of the member with this index in [`Self::members`].
+    ///
+    /// `send` gets the index and the contents of each block of 512 KiB that the filesystem needs, once and in no fixed
+    /// order. Some have only zeros, and must be stored too: on an encrypted volume, an unwritten block reads as noise.
     ///
     /// # Errors
     ///
@@ -120,56 +129,66 @@ impl NewCluster {
         self.id + member as u64
     }
 
-    /// etcd-manager's file `/state`. Source: etcd-manager, `pkg/apis/etcd/etcdapi.proto` (`EtcdState`).
+    /// etcd-manager's file `/state`.
     fn state(&self) -> Vec<u8> {
-        const TLS_ENABLED: u64 = 5;
-        let mut cluster = bytes(5, self.token.as_bytes());
-        for Node { name, peer_url } in &self.members {
-            let node = [
-                bytes(1, name.as_bytes()),
-                bytes(2, peer_url.as_bytes()),
-                number(TLS_ENABLED, 1),
-            ];
-            cluster.extend(bytes(7, &node.concat()));
-        }
-        [bytes(2, &cluster), bytes(3, self.etcd_version.as_bytes())].concat()
+        let nodes = self.members.iter().map(|member| EtcdNode {
+            name: member.name.clone(),
+            peer_urls: vec![member.peer_url.clone()],
+            tls_enabled: true,
+        });
+        let state = EtcdState {
+            cluster: EtcdCluster {
+                cluster_token: self.token.clone(),
+                nodes: nodes.collect(),
+            },
+            etcd_version: self.etcd_version.clone(),
+        };
+        state.encode_to_vec()
     }
 
     /// A member's write-ahead log. Its entries add all members to the cluster.
-    ///
-    /// Source: etcd, `server/storage/wal/walpb/record.proto`, `raft/raftpb/raft.proto`, `api/etcdserverpb/etcdserver.proto`.
     fn log(&self, member: usize) -> Vec<u8> {
         let mut log = Log::default();
-        log.add(CHECKSUM, b"");
-        let ids = [number(1, self.member_id(member)), number(2, self.id)];
-        log.add(METADATA, &ids.concat());
-        log.add(
-            SNAPSHOT_RECORD,
-            &[number(1, 1), number(2, 1), bytes(3, b"")].concat(),
-        );
-        for (index, Node { name, peer_url }) in self.members.iter().enumerate() {
-            let id = self.member_id(index);
-            let context = json!({"id": id, "peerURLs": [peer_url], "name": name}).to_string();
-            let change = [
-                number(1, 0),
-                number(2, 0),
-                number(3, id),
-                bytes(4, context.as_bytes()),
-            ];
-            let entry = [
-                number(1, 1),
-                number(2, 1),
-                number(3, 2 + index as u64),
-                bytes(4, &change.concat()),
-            ];
-            log.add(ENTRY, &entry.concat());
+        log.add(RecordType::Crc, &());
+        let metadata = Metadata {
+            node_id: self.member_id(member),
+            cluster_id: self.id,
+        };
+        log.add(RecordType::Metadata, &metadata);
+        let snapshot = SnapshotRecord {
+            index: SNAPSHOT_INDEX,
+            term: TERM,
+            conf_state: ConfState {},
+        };
+        log.add(RecordType::Snapshot, &snapshot);
+        for member in 0..self.members.len() {
+            log.add(RecordType::Entry, &self.entry_that_adds(member));
         }
-        let committed = 1 + self.members.len() as u64;
-        log.add(
-            STATE,
-            &[number(1, 1), number(2, 0), number(3, committed)].concat(),
-        );
+        let state = HardState {
+            term: TERM,
+            vote: 0,
+            commit: SNAPSHOT_INDEX + self.members.len() as u64,
+        };
+        log.add(RecordType::State, &state);
         log.bytes
+    }
+
+    fn entry_that_adds(&self, member: usize) -> Entry {
+        let Member { name, peer_url } = &self.members[member];
+        let node_id = self.member_id(member);
+        let context = json!({"id": node_id, "peerURLs": [peer_url], "name": name});
+        let change = ConfChange {
+            id: 0,
+            r#type: ADD_NODE,
+            node_id,
+            context: context.to_string().into_bytes(),
+        };
+        Entry {
+            r#type: CONF_CHANGE,
+            term: TERM,
+            index: SNAPSHOT_INDEX + 1 + member as u64,
+            data: change.encode_to_vec(),
+        }
     }
 }
 
@@ -177,10 +196,17 @@ impl NewCluster {
 ///
 /// Without it, a member that is added later would get the log instead of the database, and serve without its data.
 fn snapshot() -> Vec<u8> {
-    let metadata = [bytes(1, b""), number(2, 1), number(3, 1)].concat();
-    let message = [bytes(1, b"{}"), bytes(2, &metadata)].concat();
-    let checksum = u64::from(crc32c::crc32c(&message));
-    [number(1, checksum), bytes(2, &message)].concat()
+    let snapshot = Snapshot {
+        data: b"{}".to_vec(),
+        metadata: SnapshotMetadata {
+            conf_state: ConfState {},
+            index: SNAPSHOT_INDEX,
+            term: TERM,
+        },
+    };
+    let data = snapshot.encode_to_vec();
+    let crc = crc32c::crc32c(&data);
+    SnapshotFile { crc, data }.encode_to_vec()
 }
 
 /// A write-ahead log. Each record has the checksum of all records so far.
@@ -191,12 +217,15 @@ struct Log {
 }
 
 impl Log {
-    fn add(&mut self, kind: u64, data: &[u8]) {
-        self.checksum = crc32c::crc32c_append(self.checksum, data);
-        let mut record = [number(1, kind), number(2, u64::from(self.checksum))].concat();
-        if !data.is_empty() {
-            record.extend(bytes(3, data));
+    fn add(&mut self, kind: RecordType, message: &impl Message) {
+        let data = message.encode_to_vec();
+        self.checksum = crc32c::crc32c_append(self.checksum, &data);
+        let record = Record {
+            r#type: kind as i64,
+            crc: self.checksum,
+            data,
         }
+        .encode_to_vec();
         let padding = record.len().next_multiple_of(8) - record.len();
         let mut length = record.len() as u64;
         if padding > 0 {

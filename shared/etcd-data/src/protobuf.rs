@@ -1,6 +1,8 @@
-//! Reads and writes the wire format of protobuf, without a schema.
+//! Reads and edits protobuf messages without a schema.
 //!
 //! A path is a list of field numbers in nested messages. If a field is repeated, the path leads to all of its messages.
+//!
+//! A function returns [`Malformed`] if a message on the path can't be decoded, or if a field has another type.
 //!
 //! Source: protobuf.dev, "Encoding".
 
@@ -172,13 +174,8 @@ pub fn remove(
     Ok(edited)
 }
 
-/// Writes a number as a field.
-pub(crate) fn number(field: u64, value: u64) -> Vec<u8> {
-    [varint(field << 3), varint(value)].concat()
-}
-
 /// Writes a text, a nested message or bytes as a field.
-pub(crate) fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
+fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
     let (tag, length) = (varint(field << 3 | 2), varint(value.len() as u64));
     [&tag, &length, value].concat()
 }
@@ -221,6 +218,7 @@ mod tests {
 
     #[test]
     fn written_fields_can_be_read() {
+        let number = |field: u64, value| [varint(field << 3), varint(value)].concat();
         let message = [number(1, 300), bytes(2, &[7; 200]), number(3, u64::MAX)].concat();
         let expected = vec![
             (1, Value::Varint(300)),

@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 use ruzstd::decoding::StreamingDecoder;
 
 use crate::ReadError;
-use crate::volume::{Member, ReadVolume, copy_database};
+use crate::volume::{ReadVolume, VolumeInfo, copy_database};
 
 /// The fixtures that the Python tests use, too.
 const SHARED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures");
@@ -64,7 +64,7 @@ impl Volume {
     }
 
     /// Copies its database to a temporary file.
-    fn database(&self) -> Result<(Member, File), ReadError> {
+    fn database(&self) -> Result<(VolumeInfo, File), ReadError> {
         let mut file = tempfile::tempfile().unwrap();
         Ok((copy_database(self, &mut file)?, file))
     }

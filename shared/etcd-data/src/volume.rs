@@ -20,7 +20,7 @@ const DIRECTORIES_MAX: usize = 1000;
 
 /// What a volume shows of the running etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct VolumeInfo {
     /// The version of etcd that etcd-manager starts. `None` if `/state` is missing or incomplete.
     pub etcd_version: Option<String>,
     /// Whether the volume is full, so that etcd stops at its next write.
@@ -33,11 +33,14 @@ pub struct Member {
 ///
 /// [`ReadError::Damaged`] if the volume is blank or has no database, and [`ReadError::Unsupported`] if the volume has an
 /// unknown format, or if it isn't clear which database is the current one.
-pub fn copy_database(volume: &dyn ReadVolume, target: &mut dyn Write) -> Result<Member, ReadError> {
+pub fn copy_database(
+    volume: &dyn ReadVolume,
+    target: &mut dyn Write,
+) -> Result<VolumeInfo, ReadError> {
     let ext4 = Ext4::open(volume)?;
     let state = State::read(&ext4)?;
     ext4.copy(&find_database(&ext4, state.as_ref())?, target)?;
-    Ok(Member {
+    Ok(VolumeInfo {
         etcd_version: state.map(|state| state.etcd_version),
         is_full: ext4.is_full()?,
     })

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 
-use super::{OWN, SHARED, Volume, volumes};
+use super::{BLOCK_BYTES, OWN, SHARED, Volume, file_with, volumes};
 use crate::ReadError;
 use crate::database::{Database, write_database};
-use crate::member::{NewCluster, Node};
+use crate::member::{Member, NewCluster};
 
 fn read_all(file: &File) -> Vec<u8> {
     let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
@@ -89,16 +89,40 @@ fn damaged_and_unusual_volumes_are_told_apart() {
     assert_eq!(found.collect::<Vec<_>>(), expected);
 }
 
-#[test]
-fn a_written_volume_has_the_database_and_the_state() {
-    let cluster = NewCluster {
+fn new_cluster() -> NewCluster {
+    NewCluster {
         token: "r-1f2e3d4c5b6a".to_owned(),
         id: 1_795_332_600_000_000,
         members: ["a", "b"]
-            .map(|member| Node::new("k8s.mycompany.tld", "main", member).unwrap())
+            .map(|member| Member::new("k8s.mycompany.tld", "main", member).unwrap())
             .to_vec(),
         etcd_version: "3.5.30".to_owned(),
+    }
+}
+
+/// On an encrypted volume, a block that was never written doesn't read as zeros.
+#[test]
+fn zeros_in_a_file_are_written_too() {
+    let database = [vec![1; 100], vec![0; 3 * BLOCK_BYTES], vec![2; 100]].concat();
+    let noise = (0..256).map(|index| (index, vec![0xa5; BLOCK_BYTES]));
+    let mut volume = Volume {
+        size_bytes: 1 << 30,
+        blocks: noise.collect(),
     };
+    let add = |index, block| {
+        volume.blocks.insert(index, block);
+        Ok(())
+    };
+    new_cluster()
+        .write_volume(0, 1, &file_with(&database), add)
+        .unwrap();
+    let (_, copy) = volume.database().unwrap();
+    assert!(read_all(&copy) == database);
+}
+
+#[test]
+fn a_written_volume_has_the_database_and_the_state() {
+    let cluster = new_cluster();
     let database = tempfile::tempfile().unwrap();
     write_database(None, cluster.id, &database).unwrap();
     for member in [0, 1] {

@@ -1,0 +1,151 @@
+//! The protobuf messages on a new member's volume, with only the fields that this crate writes.
+//!
+//! etcd's messages are proto2, and etcd writes their fields also if they are 0. `required` makes prost do the same.
+
+use prost::Message;
+
+/// The file `/state`. Source of this and the next two: etcd-manager, `pkg/apis/etcd/etcdapi.proto`.
+#[derive(Message)]
+pub(super) struct EtcdState {
+    #[prost(message, required, tag = "2")]
+    pub cluster: EtcdCluster,
+    #[prost(string, tag = "3")]
+    pub etcd_version: String,
+}
+
+#[derive(Message)]
+pub(super) struct EtcdCluster {
+    #[prost(string, tag = "5")]
+    pub cluster_token: String,
+    #[prost(message, repeated, tag = "7")]
+    pub nodes: Vec<EtcdNode>,
+}
+
+#[derive(Message)]
+pub(super) struct EtcdNode {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    #[prost(string, repeated, tag = "2")]
+    pub peer_urls: Vec<String>,
+    #[prost(bool, tag = "5")]
+    pub tls_enabled: bool,
+}
+
+/// A record of the write-ahead log. Source: etcd, `server/storage/wal/walpb/record.proto`.
+#[derive(Message)]
+pub(super) struct Record {
+    /// A [`RecordType`].
+    #[prost(int64, required, tag = "1")]
+    pub r#type: i64,
+    #[prost(uint32, required, tag = "2")]
+    pub crc: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: Vec<u8>,
+}
+
+/// Source: etcd, `server/storage/wal/wal.go`.
+pub(super) enum RecordType {
+    Metadata = 1,
+    Entry = 2,
+    State = 3,
+    Crc = 4,
+    Snapshot = 5,
+}
+
+/// The record that names the snapshot before the log. Source: `Snapshot` in `record.proto`.
+#[derive(Message)]
+pub(super) struct SnapshotRecord {
+    #[prost(uint64, required, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub term: u64,
+    #[prost(message, required, tag = "3")]
+    pub conf_state: ConfState,
+}
+
+/// The record that says whose log it is. Source: etcd, `api/etcdserverpb/etcdserver.proto`.
+#[derive(Message)]
+pub(super) struct Metadata {
+    #[prost(uint64, required, tag = "1")]
+    pub node_id: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub cluster_id: u64,
+}
+
+/// A `.snap` file. Source: `Snapshot` in etcd, `server/etcdserver/api/snap/snappb/snap.proto`.
+#[derive(Message)]
+pub(super) struct SnapshotFile {
+    #[prost(uint32, required, tag = "1")]
+    pub crc: u32,
+    /// A [`Snapshot`].
+    #[prost(bytes = "vec", tag = "2")]
+    pub data: Vec<u8>,
+}
+
+/// Source of this and all further messages: etcd-io/raft, `raftpb/raft.proto`.
+#[derive(Message)]
+pub(super) struct Snapshot {
+    /// etcd's old v2 store, as JSON.
+    #[prost(bytes = "vec", tag = "1")]
+    pub data: Vec<u8>,
+    #[prost(message, required, tag = "2")]
+    pub metadata: SnapshotMetadata,
+}
+
+#[derive(Message)]
+pub(super) struct SnapshotMetadata {
+    #[prost(message, required, tag = "1")]
+    pub conf_state: ConfState,
+    #[prost(uint64, required, tag = "2")]
+    pub index: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub term: u64,
+}
+
+/// The members at a snapshot. Ours has none, because the log adds them.
+#[derive(Message)]
+pub(super) struct ConfState {}
+
+/// The [`Entry::type`] of an entry whose data is a [`ConfChange`].
+pub(super) const CONF_CHANGE: i32 = 1;
+
+#[derive(Message)]
+pub(super) struct Entry {
+    #[prost(int32, required, tag = "1")]
+    pub r#type: i32,
+    #[prost(uint64, required, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    pub data: Vec<u8>,
+}
+
+/// The [`ConfChange::type`] that adds a member.
+pub(super) const ADD_NODE: i32 = 0;
+
+#[derive(Message)]
+pub(super) struct ConfChange {
+    /// The request that waits for this change, or 0.
+    #[prost(uint64, required, tag = "1")]
+    pub id: u64,
+    #[prost(int32, required, tag = "2")]
+    pub r#type: i32,
+    #[prost(uint64, required, tag = "3")]
+    pub node_id: u64,
+    /// The member, as JSON.
+    #[prost(bytes = "vec", tag = "4")]
+    pub context: Vec<u8>,
+}
+
+#[derive(Message)]
+pub(super) struct HardState {
+    #[prost(uint64, required, tag = "1")]
+    pub term: u64,
+    /// The member that got this member's vote, or 0.
+    #[prost(uint64, required, tag = "2")]
+    pub vote: u64,
+    /// The index of the last committed entry.
+    #[prost(uint64, required, tag = "3")]
+    pub commit: u64,
+}
