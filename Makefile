@@ -16,6 +16,12 @@ unexport PYTHONDONTWRITEBYTECODE
 # telemetry, and needs a Region.
 SAM_ENVIRONMENT := SAM_CLI_TELEMETRY=0 AWS_DEFAULT_REGION=eu-west-2 PATH="$(CURDIR)/.venv-sam/bin:$$PATH"
 
+# These two compile the SDKs faster, unless you have a wrapper of your own, such as sccache.
+CONFIGURED_WRAPPER := $(shell grep -sE '^ *(build\.)?rustc-wrapper' "$${CARGO_HOME:-$$HOME/.cargo}"/config{,.toml})
+ifeq ($(origin RUSTC_WRAPPER)$(CARGO_BUILD_RUSTC_WRAPPER)$(CONFIGURED_WRAPPER),undefined)
+demo test: export RUSTC_WRAPPER := $(CURDIR)/.cargo/rustc-wrapper
+endif
+
 .PHONY: help
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
