@@ -1,4 +1,7 @@
 //! IAM: the role that DLM assumes, and the policy with its permissions.
+//!
+//! Each function returns an [`AwsError`] if IAM refuses a call or doesn't answer. A change takes some seconds to reach
+//! other services.
 
 use aws_sdk_iam::types::{Role as SdkRole, Tag};
 use etcd_backup_core::error::AwsError;
@@ -14,12 +17,14 @@ const MISSING: &str = "NoSuchEntity";
 /// If an answer is lost, the SDK repeats the call, although the first call has already created the resource.
 const EXISTS: &str = "EntityAlreadyExists";
 
+/// A role, without its policies.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Role {
     /// `arn:aws:iam::123456789012:role/…`
     pub arn: String,
-    /// The document that says who may assume it.
+    /// The document that says who may assume it. It is `null` if it isn't JSON.
     pub trust: Value,
+    /// The ARN of the policy that limits its permissions.
     pub permissions_boundary: Option<String>,
 }
 
@@ -50,7 +55,7 @@ fn read_document(document: &str) -> Value {
     serde_json::from_str(&document).unwrap_or_default()
 }
 
-/// The ARNs of the managed policies that are attached to a role.
+/// The ARNs of the managed policies that are attached to a role. A missing role has none.
 pub async fn attached_policies(aws: &Aws, role: &str) -> Result<Vec<String>, AwsError> {
     let policies = aws
         .iam()
@@ -69,7 +74,7 @@ pub async fn attached_policies(aws: &Aws, role: &str) -> Result<Vec<String>, Aws
         .collect())
 }
 
-/// Reads the document of a managed policy, if the policy exists.
+/// Reads the document of a managed policy, if the policy exists. It is `null` if it isn't JSON.
 pub async fn policy_document(aws: &Aws, arn: &str) -> Result<Option<Value>, AwsError> {
     const OPERATION: &str = "iam:GetPolicyVersion";
     let answer = aws.iam().get_policy().policy_arn(arn).send().await;
@@ -91,7 +96,7 @@ pub async fn policy_document(aws: &Aws, arn: &str) -> Result<Option<Value>, AwsE
     Ok(Some(read_document(&document)))
 }
 
-/// Creates a role, if it doesn't exist.
+/// Creates a role. If it exists, it stays as it is, and that is no error.
 ///
 /// An organization may demand tags on roles. If so, the function's own role has them, and the new one gets the same.
 pub async fn create_role(
@@ -138,6 +143,10 @@ async fn own_tags(aws: &Aws) -> Option<Vec<Tag>> {
 }
 
 /// Replaces the document that says who may assume a role.
+///
+/// # Errors
+///
+/// `NoSuchEntity` if the role is missing.
 pub async fn set_trust(aws: &Aws, role: &str, trust: &Value) -> Result<(), AwsError> {
     aws.iam()
         .update_assume_role_policy()
@@ -149,6 +158,11 @@ pub async fn set_trust(aws: &Aws, role: &str, trust: &Value) -> Result<(), AwsEr
         .map_err(aws_error("iam:UpdateAssumeRolePolicy"))
 }
 
+/// Sets or replaces the policy that limits a role's permissions.
+///
+/// # Errors
+///
+/// `NoSuchEntity` if the role or the policy is missing.
 pub async fn set_permissions_boundary(
     aws: &Aws,
     role: &str,
@@ -164,7 +178,7 @@ pub async fn set_permissions_boundary(
         .map_err(aws_error("iam:PutRolePermissionsBoundary"))
 }
 
-/// Creates a managed policy, if it doesn't exist.
+/// Creates a managed policy. If it exists, it keeps its document, and that is no error.
 pub async fn create_policy(aws: &Aws, name: &str, document: &Value) -> Result<(), AwsError> {
     let answer = aws
         .iam()
@@ -177,6 +191,10 @@ pub async fn create_policy(aws: &Aws, name: &str, document: &Value) -> Result<()
 }
 
 /// Replaces the document of a managed policy. If the policy has five versions, the oldest unused one is deleted.
+///
+/// # Errors
+///
+/// `NoSuchEntity` if the policy is missing. After an error, the oldest version may already be deleted.
 pub async fn update_policy(aws: &Aws, arn: &str, document: &Value) -> Result<(), AwsError> {
     let versions = aws
         .iam()
@@ -212,6 +230,11 @@ pub async fn update_policy(aws: &Aws, arn: &str, document: &Value) -> Result<(),
         .map_err(aws_error("iam:CreatePolicyVersion"))
 }
 
+/// Attaches a managed policy to a role. It is no error if it is already attached.
+///
+/// # Errors
+///
+/// `NoSuchEntity` if the role or the policy is missing.
 pub async fn attach_policy(aws: &Aws, role: &str, policy_arn: &str) -> Result<(), AwsError> {
     aws.iam()
         .attach_role_policy()

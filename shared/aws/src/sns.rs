@@ -18,11 +18,17 @@ const NEXT_STEPS_MAX: usize = 10;
 pub struct Alert {
     /// How bad it is, and where: one line.
     pub subject: String,
+    /// What is wrong, as plain text.
     pub text: String,
     /// What to do, in order. Commands can be pasted.
     pub next_steps: Vec<String>,
 }
 
+/// Sends an alert to the subscribers of a topic. A long subject or text is shortened.
+///
+/// # Errors
+///
+/// If SNS refuses the call or doesn't answer. It is no error if the topic has no subscriber, or if a delivery fails.
 pub async fn publish(aws: &Aws, topic_arn: &str, alert: &Alert) -> Result<(), AwsError> {
     let answer = aws
         .sns()
@@ -37,6 +43,8 @@ pub async fn publish(aws: &Aws, topic_arn: &str, alert: &Alert) -> Result<(), Aw
 }
 
 /// Whether a topic certainly has no subscriber. Mail scanners may follow the link that ends a subscription.
+///
+/// It is `false` if the topic can't be read.
 pub async fn has_no_subscriber(aws: &Aws, topic_arn: &str) -> bool {
     let topic = aws.sns().get_topic_attributes().topic_arn(topic_arn);
     let attributes = topic.send().await.ok().and_then(|answer| answer.attributes);
