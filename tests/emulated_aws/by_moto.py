@@ -58,7 +58,7 @@ def _moto_request(call: Call) -> Request:
         **headers,
         "REQUEST_METHOD": call.request.method,
         "SCRIPT_NAME": "",
-        "PATH_INFO": unquote(url.path),
+        "PATH_INFO": unquote(url.path, "latin1"),
         "QUERY_STRING": url.query,
         "HTTP_HOST": f"{call.service}.{call.region}.amazonaws.com",
         "SERVER_NAME": "aws",
