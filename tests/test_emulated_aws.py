@@ -1,6 +1,7 @@
 """Tests that the emulated AWS behaves like the real one, where the functions need this and moto is different."""
 
 from datetime import timedelta
+from types import SimpleNamespace
 
 import boto3
 import pytest
@@ -398,8 +399,14 @@ def test_planned_actions_happen_at_their_own_time(aws):
 
 def test_a_schedule_runs_while_a_script_polls(aws, monkeypatch):
     runs, begin = [], aws.now
-    monkeypatch.setattr(aws, "invoke_in_background", lambda name, event: runs.append((name, event["source"], aws.now - begin)))
-    monkeypatch.setattr(aws, "invoke", lambda name, event: {"text": f"{name} {event} after {len(runs)} runs"})
+
+    def invoke(name, event):
+        if "source" in event:
+            runs.append((name, event["source"], aws.now - begin))
+        answer = {"text": f"{name} {event} after {len(runs)} runs"}
+        return SimpleNamespace(is_done=True, result=lambda: answer)
+
+    monkeypatch.setattr(aws, "invoke_in_background", invoke)
     script = """
         while sleep 45; do
             aws lambda invoke --function-name etcd-backup-restore --payload '{"action":"status"}' /dev/stdout |
