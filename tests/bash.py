@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import tempfile
 import textwrap
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -106,12 +107,19 @@ def _read_word(reader: BinaryIO) -> str:
 
 
 def _invoke(aws: Any, arguments: list[str]) -> str:
-    """`aws lambda invoke`. The last argument is the file for the answer."""
+    """`aws lambda invoke`. The last argument is the file for the answer. After the read timeout, the function goes on."""
     options = dict(zip(arguments[2:-1], arguments[3:], strict=False))
     name = options["--function-name"].removeprefix("etcd-backup-")
     result: dict[str, Any] = {"StatusCode": 200, "ExecutedVersion": "$LATEST"}
+    invocation = aws.invoke_in_background(name, json.loads(options["--payload"]))
+    give_up_at = aws.now + timedelta(seconds=int(options.get("--cli-read-timeout", 60)))
+    with aws.server.lock:
+        aws.clock.at(give_up_at, lambda: None)
+    aws.wait(until=lambda: invocation.is_done or invocation.has_crashed() or aws.now >= give_up_at)
+    if not invocation.is_done and not invocation.has_crashed():
+        return ""
     try:
-        answer = aws.invoke(name, json.loads(options["--payload"]))
+        answer = invocation.result()
     except FunctionError as error:
         answer = {"errorType": error.type, "errorMessage": error.message}
         result["FunctionError"] = "Unhandled"

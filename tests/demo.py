@@ -42,7 +42,7 @@ def restore(aws: Aws, options: str = "") -> str:
     with aws.schedule():
         printed = run_bash(aws, f"{runbook_functions(CLUSTER)}\nrestore {options}", typed=f"{CLUSTER}\n")
     plan, _, progress = printed.partition("To restore, type the name of the cluster: ")
-    show(plan.partition("\n")[2].partition("\n")[2], 3 if options else 11)
+    show(plan, 3 if options else 11)
     print(f"To restore, type the name of the cluster: {CLUSTER}")
     for time, what in re.findall(r"^(\d\d:\d\d:\d\d)$.*?^Now: (.*?)$", progress, re.MULTILINE | re.DOTALL):
         if "," in what and not options:

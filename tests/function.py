@@ -50,6 +50,9 @@ class Invocation:
             raise self._error
         return self._answer
 
+    def has_crashed(self) -> bool:
+        return not self.is_done and not self._function.is_running()
+
     def kill(self) -> None:
         self._function.kill()
 

@@ -24,7 +24,7 @@ def backed_up(aws):
 
 
 def check_clusters(aws):
-    """The function `restore` does this once a day."""
+    """The function `restore` does this once a day, for one cluster in each invocation."""
     aws.invoke("restore", SCHEDULED_EVENT)
 
 
@@ -203,9 +203,9 @@ def test_planned_changes_cause_no_findings(aws):
 
     changes = {
         0: lambda: aws.invoke("converge", {}),
-        33: lambda: aws.restore({"cluster": cluster.name}),
+        33: lambda: aws.plan_and_restore({"cluster": cluster.name}),
         60: change_schedule,
-        93: lambda: aws.restore({"cluster": cluster.name}),
+        93: lambda: aws.plan_and_restore({"cluster": cluster.name}),
         120: lambda: cluster.update_by_kops(masters=3),
     }
     for hour in range(7 * 24):
@@ -326,7 +326,7 @@ def test_the_commands_on_the_page_on_costs_find_and_delete_what_is_left(aws):
     aws.advance(hours=2)
     old = cluster.volumes["main/a"]
     [root] = aws.ec2.volumes.keys() - {old}
-    aws.restore({"cluster": cluster.name})
+    aws.plan_and_restore({"cluster": cluster.name})
     pasted = [block.replace("vol-0123456789abcdef0", old) for block in blocks("docs/security-and-costs.md")]
     replaced, _, written, without_volume = [run_with_real_cli(block, aws.environment_of("person")) for block in pasted]
     assert replaced.split() == [old, "20", cluster.name]

@@ -23,7 +23,7 @@ class Day:
     """Something that happens at 05:50, the findings at 08:00, and what people do then."""
 
     def __init__(self, aws, clusters, random):
-        self.aws, self.random = aws, random
+        self.aws, self.clusters, self.random = aws, clusters, random
         self.cluster = random.choice(clusters)
         self.member = random.choice(self.cluster.members)
         self.expected = set()
@@ -95,7 +95,8 @@ class Day:
 
     def found(self):
         """The findings, with the member if there is one."""
-        self.aws.invoke("restore", SCHEDULED_EVENT)
+        for _ in self.clusters:  # each invocation checks one cluster
+            self.aws.invoke("restore", SCHEDULED_EVENT)
         self.audit = self.aws.invoke("audit", {})
         findings = self.audit["findings"]
         places = [f"{found['etcd_cluster']}/{found['member']}" if "member" in found else None for found in findings]
@@ -112,9 +113,9 @@ class Day:
         elif event := re.search(r"^\s*invoke restore (.*)", text, re.MULTILINE):
             event = json.loads(shlex.split(event[1])[0])
             if event.get("action") == "plan":
-                event = {"cluster": self.cluster.name, "restore_id": self.aws.invoke("restore", event)["restore_id"]}
-            if event.get("action") != "backup":
-                assert self.aws.restore(event)["stage"] == "done"
+                assert self.aws.plan_and_restore(event)["stage"] == "done"
+            else:
+                assert event["action"] == "backup"
 
 
 def delete_old_snapshots(aws):

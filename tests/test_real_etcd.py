@@ -146,7 +146,7 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path):
     image = volume_with(tmp_path / "source", tmp_path)
     put_on(aws, cluster, {f"main/{name}": image for name in "abc"})
     cluster.back_up()
-    answer = aws.restore({"cluster": cluster.name})
+    answer = aws.plan_and_restore({"cluster": cluster.name})
     assert_runs_on(aws, cluster, volumes_of(answer))
 
     ports = {name: free_port() for name in "abc"}
@@ -205,7 +205,7 @@ def test_nodes_and_volumes_that_have_changed_since_the_backup_are_listed(aws, tm
     put_on(aws, cluster, {"main/a": volume_with(tmp_path / "source", tmp_path)})
     cluster.back_up()
 
-    text = aws.restore({"cluster": cluster.name})["text"]
+    text = aws.plan_and_restore({"cluster": cluster.name})["text"]
 
     assert f"\naws ec2 terminate-instances --region eu-west-2 --instance-ids {new}\n" in text
     detach = f"aws ec2 detach-volume --region eu-west-2 --volume-id {volumes[1]} --instance-id {new} && kubectl delete volumeattachment csi-1"

@@ -127,7 +127,7 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
     for file in s3.list_objects_v2(Bucket=BUCKET, Prefix=f"{cluster.name}/backups/")["Contents"]:
         s3.delete_object(Bucket=BUCKET, Key=file["Key"])
     cluster.back_up()
-    assert not kops.search(aws.restore({"cluster": cluster.name}, settings=SETTINGS)["text"])
+    assert not kops.search(aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)["text"])
     for etcd_cluster in ("events", "main"):
         text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
         assert f"no files of {etcd_cluster}" in text and not kops.search(text)
@@ -138,7 +138,7 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
 def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws, cluster):
     snapshots = cluster.back_up()
     aws.fail("s3", "*", count=99_999, code="ServiceUnavailable", status=503)
-    answer = aws.restore({"cluster": cluster.name}, settings=SETTINGS)
+    answer = aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert (answer["stage"], answer["backup"]["id"]) == ("done", snapshots["main/c"])
     assert "The state store was not checked" in answer["warnings"][0]
 
@@ -180,13 +180,13 @@ def test_a_restore_that_etcd_manager_would_undo_is_refused(aws, cluster, tmp_pat
     store = Store(aws, cluster)
     store.write(COMMAND)
     with pytest.raises(FunctionError, match="overwrites newer data") as error:
-        aws.restore({"cluster": cluster.name}, settings=SETTINGS)
+        aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert error.value.type == "StateStoreUnsafe"
     assert cluster.volumes == volumes
 
     store.follow(error.value.message, tmp_path)
     store.lose(SPEC)
-    answer = aws.restore({"cluster": cluster.name}, settings=SETTINGS)
+    answer = aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert answer["stage"] == "done"
     assert any("etcd-cluster-spec of main" in warning for warning in answer["warnings"])
 
@@ -197,5 +197,5 @@ def test_a_restore_is_refused_if_new_masters_could_not_boot(aws, cluster, missin
     if missing == "private keys":
         Store(aws, cluster).s3.delete_object(Bucket=BUCKET, Key=f"{cluster.name}/pki/private/kubernetes-ca/keyset.yaml")
     with pytest.raises(FunctionError, match=f"{missing} .* can't boot") as error:
-        aws.restore({"cluster": cluster.name}, settings=SETTINGS)
+        aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert error.value.type == "StateStoreUnsafe"

@@ -182,7 +182,7 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     aws.advance(hours=1)
     [key] = [key["KeyId"] for key in aws.boto("kms").list_keys()["Keys"]]
     event = {"cluster": cluster.name, "kms_key_id": key}
-    assert aws.restore(event, settings=functions["restore"].settings)["stage"] == "done"
+    assert aws.plan_and_restore(event, settings=functions["restore"].settings)["stage"] == "done"
     cluster.back_up()  # only a customer's key can read these snapshots
     assert functions["undelete"].invoke({"cluster": cluster.name, "namespace": "shop"})["objects"]
     aws.boto("kms").list_aliases()  # moto creates the keys of AWS now
