@@ -213,20 +213,22 @@ Resources:
             - Effect: Allow
               Action: dynamodb:Scan
               Resource: !GetAtt Restores.Arn
-            # The state store also has backups and private keys, which these permissions don't include. The names of the
+            # The state store also has backups and private keys, which the function can't read. The names of the
             # buckets are not limited, because CloudFormation can't take them out of a list of URLs.
             - !If
               - HasStateStore
               - Effect: Allow
                 Action: s3:ListBucket
                 Resource: !Sub arn:${AWS::Partition}:s3:::*
-                Condition: {StringLike: {s3:prefix: '*/backups/etcd/*'}}
+                Condition: {StringLike: {s3:prefix: ['*/backups/etcd/*', '*/cluster-completed.spec', '*/pki/private/*']}}
               - !Ref AWS::NoValue
             - !If
               - HasStateStore
               - Effect: Allow
                 Action: s3:GetObject
-                Resource: !Sub arn:${AWS::Partition}:s3:::*/backups/etcd/*/control/etcd-cluster-*
+                Resource:
+                  - !Sub arn:${AWS::Partition}:s3:::*/backups/etcd/*/control/etcd-cluster-*
+                  - !Sub arn:${AWS::Partition}:s3:::*/cluster-completed.spec
               - !Ref AWS::NoValue
             - !If
               - HasOwnTopic
@@ -238,7 +240,7 @@ Resources:
     Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: restore}}
     Properties:
       FunctionName: etcd-backup-restore
-      Description: Restores a cluster's etcd. It never deletes a volume or a snapshot
+      Description: Restores a cluster's etcd. It only deletes what it has created and never used
       # At 1,769 MB a function has one whole processor. The disk holds a database twice while a restore writes it.
       MemorySize: 1769
       EphemeralStorage: {Size: 10240}
@@ -280,18 +282,40 @@ Resources:
             - Effect: Allow
               Action: [ec2:CreateTags, ec2:DeleteTags]
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:volume/*
-            # Only new snapshots get tags.
+            # Only a new volume can get the tag that allows to delete it.
+            - Effect: Deny
+              Action: ec2:CreateTags
+              Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:volume/*
+              Condition:
+                'Null': {aws:RequestTag/etcd-backup/unused: 'false', ec2:CreateAction: 'true'}
+            - Effect: Allow
+              Action: ec2:DeleteVolume
+              Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:volume/*
+              Condition: {'Null': {aws:ResourceTag/etcd-backup/unused: 'false'}}
+            # Backups have the tag KubernetesCluster or a real volume, and no tag of a snapshot can be removed.
+            - Effect: Allow
+              Action: ec2:DeleteSnapshot
+              Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
+              Condition:
+                'Null': {aws:ResourceTag/etcd-backup/unused: 'false', aws:ResourceTag/KubernetesCluster: 'true'}
+                ArnLikeIfExists: {ec2:ParentVolume: !Sub 'arn:${AWS::Partition}:ec2:*:*:volume/vol-ffffffff'}
             - Effect: Allow
               Action: ec2:CreateTags
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
-              Condition: {StringEquals: {ec2:CreateAction: [CreateSnapshot, StartSnapshot]}}
-            # The data of a restore is written to new snapshots.
+              Condition: {StringEquals: {ec2:CreateAction: CreateSnapshot}}
+            # It isn't documented that StartSnapshot sets ec2:CreateAction, or which form the snapshot's ARN has.
+            - Effect: Allow
+              Action: ec2:CreateTags
+              Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:*:snapshot/*
+              Condition:
+                'Null': {aws:RequestTag/etcd-backup/unused: 'false', aws:RequestTag/KubernetesCluster: 'true'}
+            # The data of a restore is written to new snapshots, and read back.
             - Effect: Allow
               Action: ebs:StartSnapshot
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
               Condition: {'Null': {aws:RequestTag/etcd-backup/restore: 'false'}}
             - Effect: Allow
-              Action: [ebs:PutSnapshotBlock, ebs:CompleteSnapshot]
+              Action: [ebs:PutSnapshotBlock, ebs:CompleteSnapshot, ebs:ListSnapshotBlocks, ebs:GetSnapshotBlock]
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
               Condition: {'Null': {aws:ResourceTag/etcd-backup/restore: 'false'}}
             # Masters have the first role tag. Nodes that only run an API server have the second.
@@ -303,14 +327,6 @@ Resources:
               Action: ec2:TerminateInstances
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:${AWS::AccountId}:instance/*
               Condition: {'Null': {aws:ResourceTag/KubernetesCluster: 'false', aws:ResourceTag/k8s.io/role/apiserver: 'false'}}
-            # Without these keys, new masters can't boot. The function only lists their names.
-            - !If
-              - HasStateStore
-              - Effect: Allow
-                Action: s3:ListBucket
-                Resource: !Sub arn:${AWS::Partition}:s3:::*
-                Condition: {StringLike: {s3:prefix: '*/pki/private/*'}}
-              - !Ref AWS::NoValue
             - !If
               - HasKmsKeys
               - Effect: Allow
@@ -405,13 +421,16 @@ Resources:
             - Effect: Allow
               Action: s3:ListBucket
               Resource: !Sub arn:${AWS::Partition}:s3:::*
-              Condition: {StringLike: {s3:prefix: '*/backups/etcd/*'}}
+              # Without the private keys, new masters can't boot. The function only lists their names.
+              Condition: {StringLike: {s3:prefix: ['*/backups/etcd/*', '*/cluster-completed.spec', '*/pki/private/*']}}
             - !Ref AWS::NoValue
           - !If
             - HasStateStore
             - Effect: Allow
               Action: s3:GetObject
-              Resource: !Sub arn:${AWS::Partition}:s3:::*/backups/etcd/*
+              Resource:
+                - !Sub arn:${AWS::Partition}:s3:::*/backups/etcd/*
+                - !Sub arn:${AWS::Partition}:s3:::*/cluster-completed.spec
             - !Ref AWS::NoValue
 
   SchedulesRole:

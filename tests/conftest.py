@@ -49,7 +49,9 @@ Clusters (fleet.py):
     cluster.update_by_kops()                like `kops update cluster --yes`. With `masters=3` or other options of
                                             aws.cluster, changes the configuration first
     cluster.write_control_files("bucket")   what kops and etcd-manager keep in the state store
-    cluster.back_up_by_kops(store)          etcd-manager's own backup, which it makes every 15 minutes
+    cluster.back_up_by_kops(store)          etcd-manager's own backup, which it makes every 15 minutes. Masters
+                                            make one by themselves when they have started etcd, and no other
+    cluster.write_spec(store)               kops's cluster-completed.spec
 
 What the functions did (without the tests' own calls):
 

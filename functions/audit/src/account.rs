@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use etcd_backup_aws::dlm::{self, Policies, Policy};
-use etcd_backup_aws::dynamodb::{self, Table};
 use etcd_backup_aws::{Aws, ec2, sns};
+use etcd_backup_backups::records::{Records, Remembered};
 use etcd_backup_core::cluster::{Snapshot, Volume, clusters, has_etcd_tag};
+use etcd_backup_core::command::{Command, Commands};
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{ClusterName, VolumeId};
 use etcd_backup_core::schedule::{INTERVALS_HOURS, SnapshotSchedule, read_time};
 use etcd_backup_core::settings::Settings;
@@ -31,7 +33,7 @@ pub struct Account {
     /// The snapshots of etcd volumes, and all other snapshots that DLM took.
     pub snapshots: Vec<Snapshot>,
     /// The records of restores and checks, and what is known about backups.
-    pub table: Table,
+    pub records: BTreeMap<ClusterName, Remembered>,
 }
 
 impl Account {
@@ -41,17 +43,11 @@ impl Account {
         let volumes = ec2::has_tag_key(targets.chain([&etcd, REPLACED_BY]));
         // A snapshot may have lost its etcd tag, but nobody can remove the tags of DLM.
         let snapshots = ec2::has_tag_key([&etcd, DLM_POLICY]);
-        let table = async {
-            match &settings.restores_table {
-                Some(table) => dynamodb::read_table(aws, table).await,
-                None => Ok(Table::default()),
-            }
-        };
-        let (policies, volumes, snapshots, table) = tokio::join!(
+        let (policies, volumes, snapshots, records) = tokio::join!(
             dlm::policies(aws),
             ec2::volumes(aws, volumes),
             ec2::snapshots(aws, snapshots, Some(ec2::PAGE_SIZE)),
-            table,
+            Records::new(aws, settings).all(),
         );
         Ok(Self {
             // Without the policies, everything else can still be checked.
@@ -59,7 +55,7 @@ impl Account {
             policies: policies.unwrap_or_default(),
             volumes: volumes?,
             snapshots: snapshots?,
-            table: table?,
+            records: records?,
         })
     }
 
@@ -72,13 +68,7 @@ impl Account {
         };
         self.volumes.retain(|volume| is_wanted(&volume.tags));
         self.snapshots.retain(|snapshot| is_wanted(&snapshot.tags));
-        let table = &mut self.table;
-        table
-            .records
-            .retain(|record| clusters.contains(&record.cluster));
-        table
-            .unreadable
-            .retain(|cluster| clusters.contains(cluster));
+        self.records.retain(|cluster, _| clusters.contains(cluster));
     }
 
     /// The DLM policy that takes the snapshots.
@@ -138,8 +128,8 @@ pub struct OrphanedSnapshots {
 #[derive(Debug)]
 pub struct Context<'a> {
     pub settings: &'a Settings,
-    /// The Region, for the commands in findings.
-    pub region: &'a str,
+    /// Makes the commands in findings.
+    pub commands: &'a Commands,
     /// The time to audit. It may be in the past.
     pub now: Timestamp,
     pub account: &'a Account,
@@ -163,7 +153,7 @@ impl<'a> Context<'a> {
     /// Prepares the resources of an account for the checks.
     pub fn new(
         settings: &'a Settings,
-        region: &'a str,
+        commands: &'a Commands,
         now: Timestamp,
         account: &'a Account,
     ) -> Self {
@@ -174,7 +164,7 @@ impl<'a> Context<'a> {
             .map(|(name, etcd)| {
                 (
                     name.clone(),
-                    ClusterBackups::new(name, etcd, &account.table),
+                    ClusterBackups::new(name.clone(), etcd, account.records.get(&name), now),
                 )
             })
             .partition(|(_, cluster)| cluster.is_off());
@@ -185,7 +175,11 @@ impl<'a> Context<'a> {
                 "{name} is not audited, because its volumes have the tag {OFF}=off."
             ));
         }
-        for name in &account.table.unreadable {
+        for (name, _) in account
+            .records
+            .iter()
+            .filter(|(_, records)| records.is_incomplete)
+        {
             unchecked.push(format!(
                 "A record of {name} can't be read, so findings may ignore its restores."
             ));
@@ -200,7 +194,7 @@ impl<'a> Context<'a> {
         let daily = account.actual(&settings.daily).unwrap_or(settings.daily);
         Self {
             settings,
-            region,
+            commands,
             now,
             account,
             schedules: settings
@@ -216,6 +210,11 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// The command for an action of the function `restore`, without options.
+    pub fn command(&self, action: Action, cluster: &ClusterName) -> Command {
+        self.commands.send(&Event::new(action, cluster))
+    }
+
     /// Reads what isn't in the account's resources: more about each cluster, and whether anybody would get the alert.
     pub async fn read_more(&mut self, aws: &Aws) {
         let clusters = self.clusters.values_mut();
@@ -227,10 +226,8 @@ impl<'a> Context<'a> {
             && sns::has_no_subscriber(aws, topic).await
         {
             self.unchecked.push(format!(
-                "Nobody gets the alerts, because nobody is subscribed to their topic. Subscribe, and confirm the e-mail:\n\
-                 aws sns subscribe --region {} --topic-arn {topic} --protocol email --notification-endpoint \
-                 \"$YOUR_ADDRESS\"",
-                self.region
+                "Nobody gets the alerts, because nobody is subscribed to their topic. Subscribe, and confirm the e-mail:\n{}",
+                self.commands.aws("sns subscribe").option("--topic-arn", topic).words(r#"--protocol email --notification-endpoint "$YOUR_ADDRESS""#)
             ));
         }
     }

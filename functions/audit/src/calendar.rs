@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use etcd_backup_core::backup::Verdict;
+use etcd_backup_core::backup::{Backup, Verdict};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::schedule::{SnapshotSchedule, utc};
@@ -100,7 +100,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
             ul {
                 @for finding in findings.iter().take(FINDINGS_MAX) { li { (badge(Some(finding))) " " (finding.message) } }
                 @if findings.len() > FINDINGS_MAX { li.soft { "… and " (findings.len() - FINDINGS_MAX) " more findings." } }
-                @if !findings.is_empty() { li.soft { "To see what to do:" br; code { "invoke audit '{}'" } } }
+                @if !findings.is_empty() { li.soft { "To see what to do:" br; code { (context.commands.audit(None)) } } }
             }
         }
     }
@@ -169,7 +169,7 @@ fn cell(
     // The daily check usually reads an hourly snapshot, because that is newer.
     let read = of_run
         .clone()
-        .find(|found| cluster.verdict(found.id.as_str()).is_some());
+        .find(|found| cluster.verdict(&Backup::of_snapshot(found).id).is_some());
     let snapshot =
         read.or_else(|| of_run.find(|found| found.schedule() != Some(HOURLY_SCHEDULE_NAME)));
     let (class, sign, meaning) = snapshot.map_or(NONE, |snapshot| look(cluster, snapshot));
@@ -181,7 +181,10 @@ fn cell(
 }
 
 fn look(cluster: &ClusterBackups, snapshot: &Snapshot) -> Look {
-    match (snapshot.state, cluster.verdict(snapshot.id.as_str())) {
+    match (
+        snapshot.state,
+        cluster.verdict(&Backup::of_snapshot(snapshot).id),
+    ) {
         (SnapshotState::Pending, _) => PENDING,
         (_, Some(Verdict::Damaged(_))) => DAMAGED,
         (_, Some(Verdict::Good(_))) => READ,

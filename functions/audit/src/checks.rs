@@ -6,19 +6,20 @@ mod volumes;
 use std::cmp::Reverse;
 
 use etcd_backup_aws::dlm::{ENABLED, Policy, keep_or_adopt};
-use etcd_backup_core::backup::Verdict;
+use etcd_backup_core::backup::{Backup, Facts, Verdict};
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::restore_event::Action;
-use etcd_backup_core::restore_record::{Purpose, Record};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::folder::Risk;
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::Restore;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
-use etcd_backup_core::state_store::Risk;
 use etcd_backup_core::tags::owner;
 use etcd_backup_core::text::NO_KOPS;
+use etcd_backup_core::warning::Warning;
 use itertools::Itertools;
 use jiff::SignedDuration;
-use serde_json::json;
 
 use crate::account::Context;
 use crate::cluster::ClusterBackups;
@@ -29,15 +30,16 @@ const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 /// A member's data may be older than that of the others by this time.
 const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
 
-const APPLY: &str = "invoke converge '{\"action\":\"apply\"}'";
+/// etcd's quota unless kops's spec has another one.
+const QUOTA_BYTES: u64 = 2 << 30;
 
 /// All findings, the worst first.
 pub fn findings(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(policy_missing(context));
     findings.extend(policy_unmanaged(context));
-    for record in &context.account.table.records {
-        findings.extend(restore_unfinished(context, record));
+    for records in context.account.records.values() {
+        findings.extend(restore_unfinished(context, &records.restores));
     }
     for volume in context.account.etcd_volumes() {
         findings.extend(volumes::volume_not_targeted(context, volume));
@@ -83,12 +85,11 @@ fn wait_for_safe_state_store(context: &Context, finding: &mut Finding) {
     ) && let Some(name) = &finding.cluster
         && let Some(cluster) = context.clusters.get(name)
         && let problems = cluster.store_problems(context.now)
-        && problems.iter().any(|(_, found)| found.risk != Risk::None)
+        && problems.iter().any(|found| found.risk() != Risk::None)
     {
         finding.next_step = format!(
-            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:\n\
-             invoke audit '{}'",
-            json!({"clusters": [name]})
+            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:\n{}",
+            context.commands.audit(Some(name))
         );
     }
 }
@@ -115,7 +116,10 @@ fn policy_missing(context: &Context) -> Option<Finding> {
             policy.id, policy.state, policy.status_message
         ),
     };
-    let next_step = format!("Create or enable the DLM policy:\n{APPLY}");
+    let next_step = format!(
+        "Create or enable the DLM policy:\n{}",
+        context.commands.converge_and_apply()
+    );
     Some(Finding::new(
         Kind::PolicyMissing,
         message.trim_end(),
@@ -128,7 +132,7 @@ fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let message = format!(
             "The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it."
         );
-        let next_step = keep_or_adopt(context.region, id);
+        let next_step = keep_or_adopt(context.commands, id);
         return vec![Finding::new(Kind::PolicyUnmanaged, message, next_step)];
     }
     let mut findings = Vec::new();
@@ -138,8 +142,10 @@ fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     if !policy.is_adopted() {
         let message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
         let next_step = format!(
-            "See what converge would change:\ninvoke converge '{{\"action\":\"plan\"}}'\nThen let it manage the policy. If \
-             Terraform manages it, first remove it from Terraform's state:\n{APPLY}"
+            "See what converge would change:\n{}\nThen let it manage the policy. If \
+             Terraform manages it, first remove it from Terraform's state:\n{}",
+            context.commands.converge(),
+            context.commands.converge_and_apply()
         );
         findings.push(Finding::new(Kind::PolicyUnmanaged, message, next_step));
     }
@@ -149,30 +155,37 @@ fn policy_unmanaged(context: &Context) -> Vec<Finding> {
             other.id, policy.id
         );
         let next_step = format!(
-            "If nobody needs {0}, delete it. Its snapshots stay:\naws dlm delete-lifecycle-policy --region {1} \
-             --policy-id {0}",
-            other.id, context.region
+            "If nobody needs {}, delete it. Its snapshots stay:\n{}",
+            other.id,
+            context
+                .commands
+                .aws("dlm delete-lifecycle-policy")
+                .option("--policy-id", &other.id)
         );
         findings.push(Finding::new(Kind::PolicyUnmanaged, message, next_step));
     }
     findings
 }
 
-fn restore_unfinished(context: &Context, record: &Record) -> Option<Finding> {
-    let restore = record.latest()?;
-    if record.purpose != Purpose::Restores || !restore.is_overdue(context.now) {
-        return None;
-    }
-    let (cluster, id, started) = (&record.cluster, &restore.id, utc(restore.started_at));
+fn restore_unfinished(context: &Context, record: &Record<Restore>) -> Option<Finding> {
+    let restore = record
+        .latest()
+        .filter(|restore| restore.is_overdue(context.now))?;
+    let (cluster, id, started) = (
+        restore.plan.cluster(),
+        restore.id(),
+        utc(restore.started_at),
+    );
     let problem = restore
         .problem
         .as_ref()
-        .map_or("", |problem| &problem.message);
+        .map(|problem| problem.text(&restore.plan.event, context.commands));
+    let problem = problem.unwrap_or_default();
     let message =
         format!("The restore {id} of {cluster} began at {started} and is unfinished. {problem}");
     let next_step = format!(
         "See how to finish the restore. Until then, {NO_KOPS}:\n{}",
-        Action::Status.command(cluster)
+        context.command(Action::Status, cluster)
     );
     let finding = Finding::new(Kind::RestoreUnfinished, message.trim_end(), next_step);
     Some(finding.of_cluster(cluster))
@@ -180,13 +193,13 @@ fn restore_unfinished(context: &Context, record: &Record) -> Option<Finding> {
 
 /// Says what the latest check has found: what a restore would answer.
 fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
-    context.settings.restores_table.as_ref()?;
+    context.settings.records.as_ref()?;
     let (name, now) = (&cluster.name, context.now);
-    let plan = Action::Plan.command(name);
+    let plan = context.command(Action::Plan, name);
     let policy = context.account.policy().map(|policy| policy.created);
     let volumes = cluster.volumes().map(|volume| volume.created);
     let last_change = volumes.chain(policy).chain(cluster.restored_at()).max()?;
-    let last_check = cluster.check.map(|check| check.started_at);
+    let last_check = cluster.check.as_ref().map(|check| check.began_at);
     if now.duration_since(last_check.unwrap_or_default()) > CHECKED_WITHIN {
         let message = format!(
             "Nobody has checked for two days whether {name} could be restored. The function restore does this once a day."
@@ -197,19 +210,28 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
         return is_due.then(|| finding.with_severity(Severity::Warning));
     }
     let (check, next_step) = (
-        cluster.check?,
+        cluster.check.as_ref()?,
         format!("Solve this, and check it again:\n{plan}"),
     );
-    let Some(problem) = &check.problem else {
-        // Otherwise nobody would hear of it until DLM has deleted the last good backup.
-        let good = check.backup.as_ref()?.at;
-        let passed_over = check.warnings.first()?;
-        let message = format!("{name} has no good backup of the last two days. {passed_over}");
-        let finding = Finding::new(Kind::NotRestorable, message, next_step).of_cluster(name);
-        let is_old = check.started_at.duration_since(good) > CHECKED_WITHIN;
-        return is_old.then(|| finding.with_severity(Severity::Warning));
+    let event = Event::new(Action::Plan, name);
+    let problem = match &check.outcome {
+        Err(problem) => problem,
+        Ok(plan) => {
+            // Otherwise nobody would hear of it until DLM has deleted the last good backup.
+            let passed_over = plan
+                .warnings
+                .iter()
+                .find(|warning| matches!(warning, Warning::PassedOver(..)))?;
+            let message = format!(
+                "{name} has no good backup of the last two days. {}",
+                passed_over.text(&event, context.commands)
+            );
+            let finding = Finding::new(Kind::NotRestorable, message, next_step).of_cluster(name);
+            let is_old = check.began_at.duration_since(plan.backup.at) > CHECKED_WITHIN;
+            return is_old.then(|| finding.with_severity(Severity::Warning));
+        }
     };
-    let severity = match problem.kind {
+    let severity = match problem.kind() {
         // There can't be a backup before the first run.
         ErrorKind::NoBackup if last_change > context.due_run => return None,
         ErrorKind::BackupDoubtful if cluster.restored_at() > Some(context.due_run) => return None,
@@ -221,17 +243,24 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
         ErrorKind::StateStoreUnsafe if !cluster.store_problems(now).is_empty() => return None,
         _ => Severity::Warning,
     };
-    let message = format!("{name} can't be restored: {}", problem.message);
+    let message = format!(
+        "{name} can't be restored: {}",
+        problem.text(&event, context.commands)
+    );
     let finding = Finding::new(Kind::NotRestorable, message, next_step);
     Some(finding.of_cluster(name).with_severity(severity))
 }
 
 fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
     let problems = cluster.store_problems(context.now).into_iter();
-    let findings = problems.map(|(etcd_cluster, problem)| {
-        Finding::new(Kind::StateStoreUnsafe, problem.message, problem.next_step)
-            .of_cluster(&cluster.name)
-            .of_etcd_cluster(etcd_cluster)
+    let findings = problems.map(|problem| {
+        Finding::new(
+            Kind::StateStoreUnsafe,
+            problem.message(),
+            problem.next_step(context.commands),
+        )
+        .of_cluster(&cluster.name)
+        .of_etcd_cluster(&problem.etcd_cluster)
     });
     findings.collect()
 }
@@ -242,16 +271,21 @@ fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
     for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
         let snapshots = cluster.etcd.snapshots.get(key).into_iter().flatten();
         for snapshot in snapshots.filter(|snapshot| snapshot.volume_id == volumes[0].id) {
-            if let Some(Verdict::Good(facts)) = cluster.verdict(snapshot.id.as_str()) {
+            if let Some(Verdict::Good(facts)) = cluster.verdict(&Backup::of_snapshot(snapshot).id) {
                 newest.push((key, snapshot.started, facts));
                 break;
             }
         }
     }
+    let quota_bytes = cluster
+        .state_store
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.main()?.quota_bytes());
     // All members may have the same problem.
     for warning in newest
         .iter()
-        .flat_map(|(.., facts)| &facts.warnings)
+        .flat_map(|(.., facts)| problems_of_etcd(facts, quota_bytes))
         .unique()
     {
         let message = format!("etcd of {name}: {warning}");
@@ -276,9 +310,10 @@ fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
             || "Find out why no master has attached its volume.".to_owned(),
             |attachment| {
                 format!(
-                    "Look at the log of etcd on the master {0}, /var/log/etcd.log. If you find no reason, replace the master. \
-                     This deletes no volume:\naws ec2 terminate-instances --region {1} --instance-ids {0}",
-                    attachment.instance, context.region
+                    "Look at the log of etcd on the master {}, /var/log/etcd.log. If you find no reason, replace the master. \
+                     This deletes no volume:\n{}",
+                    attachment.instance,
+                    context.commands.terminate([&attachment.instance])
                 )
             },
         );
@@ -286,6 +321,36 @@ fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
         findings.push(finding.of_cluster(name).of_member(key));
     }
     findings
+}
+
+/// The problems of the running etcd that one backup shows.
+fn problems_of_etcd(facts: &Facts, quota_bytes: Option<u64>) -> Vec<String> {
+    let mut problems = Vec::new();
+    let which = if quota_bytes.is_some() {
+        "its quota"
+    } else {
+        "etcd's default quota"
+    };
+    let quota_bytes = quota_bytes.unwrap_or(QUOTA_BYTES);
+    if facts.size_bytes > quota_bytes / 10 * 8 {
+        problems.push(format!(
+            "The database uses {} % of {which} of {} GiB. At the quota, etcd refuses all changes. See \"Free space in etcd\" in \
+             the documentation.",
+            facts.size_bytes * 100 / quota_bytes,
+            (quota_bytes as f64 / f64::from(1 << 30) * 10.0).round() / 10.0
+        ));
+    }
+    if facts.is_volume_full {
+        problems.push(
+            "The volume is full, so etcd stops at its next change. Enlarge the volume.".to_owned(),
+        );
+    }
+    if let Some(version @ ("3.5.0" | "3.5.1" | "3.5.2")) = facts.etcd_version.as_deref() {
+        problems.push(format!(
+            "etcd {version} can lose changes in a crash (etcd's issue 13766). Upgrade etcd."
+        ));
+    }
+    problems
 }
 
 /// `vol-0a (main/a of k8s.mycompany.tld)`

@@ -1,17 +1,19 @@
 //! What the checks know about one cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter::repeat;
+use std::collections::BTreeSet;
 
-use etcd_backup_aws::dynamodb::Table;
-use etcd_backup_aws::{Aws, masters, s3};
+use etcd_backup_aws::{Aws, masters};
+use etcd_backup_backups::records::Remembered;
+use etcd_backup_backups::state_store;
 use etcd_backup_core::backup::{Backup, Verdict};
 use etcd_backup_core::cluster::{Cluster, Volume, VolumeState};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::folder::{CREATED, Folder, FolderProblem};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MemberKey};
-use etcd_backup_core::restore_event::{Action, Event};
-use etcd_backup_core::restore_record::{Purpose, Restore, Stage};
+use etcd_backup_core::record::Check;
+use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state_store::{CREATED, Folder, Problem};
+use etcd_backup_core::state_store::StateStore;
 use etcd_backup_core::tags::{OFF, Tags};
 use jiff::{SignedDuration, Timestamp};
 
@@ -25,13 +27,13 @@ const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 pub struct ClusterBackups<'a> {
     pub name: ClusterName,
     pub etcd: Cluster<'a>,
-    known: Option<&'a BTreeMap<BackupId, Verdict>>,
-    /// Its latest restore that has begun.
+    pub records: Option<&'a Remembered>,
+    /// Its latest restore, unless that was cancelled before it touched the cluster.
     pub last_restore: Option<&'a Restore>,
     /// The latest plan of a restore without options, usually the daily check.
-    pub check: Option<&'a Restore>,
+    pub check: Option<Check>,
     /// Its files in the state store.
-    pub folders: Vec<Folder>,
+    pub state_store: StateStore,
     /// Masters without an etcd volume. They are only read if a member has lost its volume.
     pub idle_masters: BTreeSet<InstanceId>,
 }
@@ -47,19 +49,22 @@ pub struct Loss {
 }
 
 impl<'a> ClusterBackups<'a> {
-    pub fn new(name: ClusterName, etcd: Cluster<'a>, table: &'a Table) -> Self {
-        let records = table.records.iter().filter(|record| record.cluster == name);
-        let (restores, plans): (Vec<_>, Vec<_>) =
-            records.partition(|record| record.purpose == Purpose::Restores);
-        let mut restores = restores.into_iter().flat_map(|record| &record.restores);
-        let plans = plans.into_iter().filter_map(|record| record.latest());
-        let plain_plans = plans.filter(|plan| plan.event == Event::new(Action::Restore, &name));
+    pub fn new(
+        name: ClusterName,
+        etcd: Cluster<'a>,
+        records: Option<&'a Remembered>,
+        now: Timestamp,
+    ) -> Self {
+        let mut restores = records
+            .into_iter()
+            .flat_map(|records| &records.restores.entries);
         Self {
             etcd,
-            known: table.backups.get(&name),
-            last_restore: restores.rfind(|restore| restore.stage != Stage::Reading),
-            check: plain_plans.max_by_key(|plan| plan.started_at),
-            folders: Vec::new(),
+            records,
+            last_restore: restores
+                .rfind(|restore| restore.stage != Stage::Cancelled || restore.has_touched_cluster),
+            check: records.and_then(|records| latest_check(&name, records, now)),
+            state_store: StateStore::default(),
             idle_masters: BTreeSet::new(),
             name,
         }
@@ -68,18 +73,9 @@ impl<'a> ClusterBackups<'a> {
     /// Reads its files in the state store, and masters that have lost their volumes. Returns what can't be read.
     pub async fn read_more(&mut self, aws: &Aws, settings: &Settings) -> Vec<String> {
         let (name, mut failures) = (&self.name, Vec::new());
-        match s3::folders(
-            aws,
-            &settings.state_stores,
-            name,
-            &self.etcd.etcd_clusters(),
-        )
-        .await
-        {
-            Ok(folders) => self.folders = folders,
-            Err(error) => {
-                failures.push(format!("{name}, state store: not checked, because {error}"))
-            }
+        self.state_store = state_store::read(aws, settings, name).await;
+        if let Some(error) = &self.state_store.failure {
+            failures.push(format!("{name}, state store: not checked, because {error}"));
         }
         if self.losses().is_empty() || self.etcd.volumes.is_empty() {
             return failures;
@@ -108,15 +104,14 @@ impl<'a> ClusterBackups<'a> {
     }
 
     /// What somebody has found in a backup.
-    pub fn verdict(&self, id: &str) -> Option<&'a Verdict> {
-        self.known?.get(&id.into())
+    pub fn verdict(&self, id: &BackupId) -> Option<&'a Verdict> {
+        self.records?.verdicts.get(id)
     }
 
     /// Its backups, except those that are known to be damaged or that EC2 is still writing.
     pub fn backups(&self) -> Vec<Backup> {
-        let is_damaged =
-            |id: &BackupId| matches!(self.verdict(id.as_str()), Some(Verdict::Damaged(_)));
-        let mut backups = Backup::of_cluster(&self.etcd, &self.folders);
+        let is_damaged = |id: &BackupId| matches!(self.verdict(id), Some(Verdict::Damaged(_)));
+        let mut backups = Backup::of_cluster(&self.etcd, &self.state_store.folders);
         backups.retain(|backup| !backup.is_pending && !is_damaged(&backup.id));
         backups
     }
@@ -140,25 +135,37 @@ impl<'a> ClusterBackups<'a> {
     /// When the last restore ended, or began if it is unfinished.
     pub fn restored_at(&self) -> Option<Timestamp> {
         let last = self.last_restore?;
-        Some(last.finished_at().unwrap_or(last.started_at))
+        Some(last.done_at().unwrap_or(last.started_at))
+    }
+
+    /// The etcd clusters that kops's spec has, or else those that have volumes or recent snapshots.
+    pub fn etcd_clusters(&self) -> BTreeSet<EtcdClusterName> {
+        match &self.state_store.spec {
+            Some(spec) => spec
+                .etcd_clusters
+                .iter()
+                .map(|etcd| etcd.name.clone())
+                .collect(),
+            None => self.etcd.etcd_clusters(),
+        }
     }
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.
-    pub fn store_problems(&self, now: Timestamp) -> Vec<(&EtcdClusterName, Problem)> {
-        let (mut folders, mut problems) = (self.folders.iter(), Vec::new());
-        let may_run_kops = folders.all(|folder| folder.files.contains(CREATED));
+    pub fn store_problems(&self, now: Timestamp) -> Vec<FolderProblem> {
+        let (etcd_clusters, mut problems) = (self.etcd_clusters(), Vec::new());
+        let is_used = |folder: &&Folder| {
+            etcd_clusters.contains(&folder.etcd_cluster) && !self.etcd.volumes.is_empty()
+        };
+        let folders = self.state_store.folders.iter().filter(is_used);
+        let may_run_kops = folders.clone().all(|folder| folder.files.contains(CREATED));
         let is_new = |volume: &&Volume| {
             !volume.is_from_snapshot && now.duration_since(volume.created) <= NEW_WITHIN
         };
-        for folder in self
-            .folders
-            .iter()
-            .filter(|_| !self.etcd.volumes.is_empty())
-        {
+        for folder in folders {
             let name = &folder.etcd_cluster;
             let own = self.volumes_of(name.as_str());
             if own.is_empty() || !own.iter().all(is_new) {
-                problems.extend(repeat(name).zip(folder.problems(may_run_kops, now)));
+                problems.extend(folder.problems(may_run_kops, now));
             }
         }
         problems
@@ -174,7 +181,7 @@ impl<'a> ClusterBackups<'a> {
             let mut volumes = self.etcd.volumes.get(key).into_iter().flatten();
             volumes.any(|volume| volume.state != VolumeState::Error)
         };
-        for etcd_cluster in self.etcd.etcd_clusters() {
+        for etcd_cluster in self.etcd_clusters() {
             let members = self.etcd.members.get(&etcd_cluster).into_iter().flatten();
             let (alive, members): (Vec<_>, Vec<_>) = members.cloned().partition(has_volume);
             if alive.is_empty() || !members.is_empty() {
@@ -187,4 +194,28 @@ impl<'a> ClusterBackups<'a> {
         }
         losses
     }
+}
+
+/// The latest daily check that is over, or a later plan without options, which shows the same.
+fn latest_check(cluster: &ClusterName, records: &Remembered, now: Timestamp) -> Option<Check> {
+    let is_running = records.checks.is_locked(now);
+    let check = records
+        .checks
+        .entries
+        .iter()
+        .nth_back(is_running.into())
+        .cloned();
+    let plan = records
+        .plans
+        .entries
+        .iter()
+        .rfind(|plan| plan.event == Event::new(Action::Plan, cluster));
+    let plan = plan.map(|plan| Check {
+        began_at: plan.began_at,
+        outcome: Ok(plan.clone()),
+    });
+    check
+        .into_iter()
+        .chain(plan)
+        .max_by_key(|check| check.began_at)
 }

@@ -17,7 +17,9 @@ use std::collections::BTreeSet;
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::{Error, read_event};
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::problem::Problem;
 use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -88,12 +90,13 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     }
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let mut context = Context::new(&settings, &invocation.region, now, &account);
+    let mut context = Context::new(&settings, &invocation.commands, now, &account);
     let mut asked = event.clusters.iter();
     if let Some(unknown) =
         asked.find(|name| !context.clusters.contains_key(name) && !context.off.contains(name))
     {
-        return Err(Error::cluster_not_found(unknown));
+        return Err(Problem::ClusterNotFound
+            .error(&Event::new(Action::Plan, unknown), &invocation.commands));
     }
     context.read_more(&aws).await;
     let findings = checks::findings(&context);

@@ -6,7 +6,7 @@ use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::settings::Settings;
 use jiff::tz::TimeZone;
 
-use crate::answer::{Answer, HOW_TO_ADOPT, Outcome};
+use crate::answer::{Answer, Outcome, how_to_adopt};
 use crate::{Actual, Situation};
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand. There is no alert if only
@@ -41,7 +41,6 @@ pub fn alert(
     } else {
         "The etcd backup was not as configured.".to_owned()
     };
-    let region = &invocation.region;
     let (what, next_steps) = match policy {
         Some(policy) if is_reported || policy.state == "ERROR" => (
             "CRITICAL: DLM stopped taking etcd snapshots",
@@ -50,8 +49,8 @@ pub fn alert(
                  key or a quota for snapshots."
                     .to_owned(),
                 format!(
-                    "Check the policy's state:\naws dlm get-lifecycle-policy --region {region} --policy-id {}",
-                    policy.id
+                    "Check the policy's state:\n{}",
+                    invocation.commands.aws("dlm get-lifecycle-policy").option("--policy-id", &policy.id)
                 ),
             ],
         ),
@@ -82,7 +81,7 @@ fn nothing_takes_snapshots(invocation: &Invocation, settings: &Settings, answer:
             answer.text
         ),
         next_steps: vec![
-            HOW_TO_ADOPT.to_owned(),
+            how_to_adopt(&invocation.commands),
             format!(
                 "Or, if the role {} is needed for something else, set the stack's parameter RoleName to a new name.",
                 settings.role_name

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 
 use etcd_backup_aws::dlm::{Policy, keep_or_adopt};
+use etcd_backup_core::command::Commands;
 use serde::Serialize;
 
 use crate::desired::Desired;
@@ -44,13 +45,14 @@ impl Answer {
         desired: Desired,
         policy_id: Option<String>,
         changes: Vec<Change>,
+        commands: &Commands,
     ) -> Self {
         let (outcome, heading) = match action {
             _ if changes.is_empty() => (Outcome::Unchanged, "Nothing to change."),
             Action::Apply => (Outcome::Changed, "Changed:"),
             Action::Plan => (Outcome::Drifted, "To change:"),
         };
-        let warnings = [warnings(actual), desired.warnings].concat();
+        let warnings = [warnings(actual, commands), desired.warnings].concat();
         let mut text = heading.to_owned();
         for change in &changes {
             text += &format!("\n{change}");
@@ -60,7 +62,8 @@ impl Answer {
         }
         if outcome == Outcome::Drifted && situation == Situation::NeedsConsent {
             text += &format!(
-                "\n\nNothing has been changed, because some resources existed before converge. {HOW_TO_ADOPT}"
+                "\n\nNothing has been changed, because some resources existed before converge. {}",
+                how_to_adopt(commands)
             );
         }
         Self {
@@ -76,14 +79,18 @@ impl Answer {
 }
 
 /// How to allow the changes of resources that existed before.
-pub const HOW_TO_ADOPT: &str = "If Terraform manages them, first remove them from its state. Then let converge make the \
-                                changes. From then on, it corrects these resources every hour, and only DLM can use the \
-                                role:\ninvoke converge '{\"action\":\"apply\"}'";
+pub fn how_to_adopt(commands: &Commands) -> String {
+    format!(
+        "If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it \
+         corrects these resources every hour, and only DLM can use the role:\n{}",
+        commands.converge_and_apply()
+    )
+}
 
-fn warnings(actual: &Actual) -> Vec<String> {
+fn warnings(actual: &Actual, commands: &Commands) -> Vec<String> {
     let mut warnings = Vec::new();
     for Policy { id, state, .. } in &actual.other_policies {
-        let advice = keep_or_adopt(&actual.region, id);
+        let advice = keep_or_adopt(commands, id);
         warnings.push(format!(
             "There is another DLM policy for these volumes. Its state is {state}. {advice}"
         ));

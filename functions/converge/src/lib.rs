@@ -45,7 +45,6 @@ enum Action {
 /// The resources as they are in AWS.
 #[derive(Clone, Debug)]
 struct Actual {
-    region: String,
     role: Option<Role>,
     /// The ARNs of the policies that are attached to the role.
     attached_policies: Vec<String>,
@@ -90,13 +89,21 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     if action == Action::Apply {
         // The tag records the consent. If a later call fails, the scheduled runs go on.
         if let Some(Policy { id, .. }) = ours.filter(|policy| !policy.is_adopted()) {
-            let region = &invocation.region;
+            let region = &invocation.commands.region;
             let arn = format!("arn:{partition}:dlm:{region}:{account}:policy/{id}");
             dlm::adopt_policy(&aws, &arn).await?;
         }
         policy_id = apply::apply(&aws, &settings, &desired, &changes, policy_id).await?;
     }
-    let answer = Answer::new(action, situation, &actual, desired, policy_id, changes);
+    let answer = Answer::new(
+        action,
+        situation,
+        &actual,
+        desired,
+        policy_id,
+        changes,
+        &invocation.commands,
+    );
     if let Some(topic_arn) = settings.alert_topic_arn.as_ref().filter(|_| is_from_aws)
         && let Some(alert) = alert::alert(&invocation, &settings, situation, &actual, &answer)
     {
@@ -130,7 +137,6 @@ async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Ac
     let mut other_policies = policies.others;
     other_policies.retain(|other| is_for_etcd(settings, other));
     Ok(Actual {
-        region: aws.region(),
         role,
         attached_policies,
         iam_policy,

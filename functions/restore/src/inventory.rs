@@ -1,55 +1,53 @@
-//! What AWS shows of a cluster.
+//! What AWS shows of a cluster, as plain data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::masters::{self, Master, MasterGroup};
-use etcd_backup_aws::{Aws, ec2};
-use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, Volume, clusters};
+use etcd_backup_aws::{Aws, ec2, masters};
+use etcd_backup_core::cluster::{Attachment, Master, MasterGroup, Snapshot, Volume};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
-use etcd_backup_core::restore_record::Restore;
+use etcd_backup_core::ids::{ClusterName, InstanceId, MemberKey, VolumeId};
+use etcd_backup_core::state_store::StateStore;
+use etcd_backup_core::tags::owner;
 
 /// A cluster's resources.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// The Region, for the commands in messages.
-    pub region: String,
     pub volumes: Vec<Volume>,
     /// Its masters that aren't terminated.
     pub masters: BTreeMap<InstanceId, Master>,
     /// The autoscaling groups of its masters.
     pub groups: Vec<MasterGroup>,
-    /// The snapshots from which the restore has yet to create volumes. EC2 may not show a new one at once.
+    /// The snapshots that matter: for a plan all of the cluster, and for a restore its own.
     pub snapshots: Vec<Snapshot>,
+    /// A restore only reads this while it waits for etcd.
+    pub state_store: StateStore,
 }
 
 impl Inventory {
-    /// Reads what a restore depends on.
-    pub async fn read(aws: &Aws, restore: &Restore) -> Result<Self, AwsError> {
-        let cluster = &restore.event.cluster;
-        let uncreated = restore
-            .planned_volumes()
-            .filter(|(_, new)| new.id.is_none());
-        let snapshots = Vec::from_iter(uncreated.filter_map(|(_, new)| new.snapshot.clone()));
-        let (volumes, masters, groups, snapshots) = tokio::try_join!(
+    /// Reads the volumes and the masters.
+    pub async fn read(aws: &Aws, cluster: &ClusterName) -> Result<Self, AwsError> {
+        let (volumes, masters, groups) = tokio::try_join!(
             ec2::cluster_volumes(aws, cluster),
             masters::masters(aws, cluster),
             masters::groups(aws, cluster),
-            ec2::snapshots_by_id(aws, &snapshots),
         )?;
         Ok(Self {
-            region: aws.region(),
             volumes,
             masters,
             groups,
-            snapshots,
+            ..Self::default()
         })
     }
 
-    /// The cluster's etcd volumes and these snapshots, by member.
-    pub fn etcd<'a>(&'a self, cluster: &ClusterName, snapshots: &'a [Snapshot]) -> Cluster<'a> {
-        let mut found = clusters(&self.volumes, snapshots);
-        found.remove(cluster).unwrap_or_default()
+    /// The volumes that have the etcd tag or the `Name` of a member.
+    pub fn volumes_by_member(&self, cluster: &ClusterName) -> BTreeMap<MemberKey, Vec<&Volume>> {
+        let mut found: BTreeMap<MemberKey, Vec<&Volume>> = BTreeMap::new();
+        for volume in &self.volumes {
+            if let Some((_, key)) = owner(&volume.tags).filter(|(owner, _)| owner == cluster) {
+                found.entry(key).or_default().push(volume);
+            }
+        }
+        found
     }
 
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {

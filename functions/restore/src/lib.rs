@@ -1,202 +1,285 @@
 //! `restore` brings the etcd of a kops cluster back from a backup.
 //!
-//! [`decide`] says what an event means, given earlier restores. [`run`] carries a restore out: it reads the state in AWS, lets
-//! [`step`] decide the next step, takes it with [`act`], and starts again.
+//! [`plan`] makes a plan: it reads a backup and the cluster, and decides what to do. It changes nothing.
+//! [`carry_out`] turns a plan into a restore, and takes its steps until it has ended.
 //!
-//! The first step is [`prepare`]: it reads a backup with [`choose`], gives members new volumes with [`plan`], and finds
-//! obstacles with [`refuse`]. A plan ends there. A restore goes on with [`write`], unless the event asks for a [`copy`].
-//!
-//! A schedule invokes the function every minute and goes on from there. It also plans a restore of every cluster once a day,
-//! which is the check of its backups.
+//! [`schedule`] runs every minute. It goes on with restores that nobody works on, and checks each cluster once a day.
 
-mod act;
-mod answer;
-mod choose;
-mod copy;
-mod decide;
-mod inventory;
-mod nodes;
-mod plan;
-mod prepare;
-mod refuse;
-mod run;
-mod scheduled;
-mod step;
-mod tags;
+mod backups;
+mod carry_out;
 #[cfg(test)]
-mod tests;
-mod write;
-mod zones;
+mod example;
+mod inventory;
+mod obstacles;
+mod plan;
+mod schedule;
+mod tags;
 
-use std::iter::repeat;
+use std::time::Duration;
 
+use backon::{ConstantBuilder, Retryable};
+use etcd_backup_aws::Aws;
 use etcd_backup_aws::function::{Invocation, is_from_aws};
-use etcd_backup_aws::{Aws, ec2};
+use etcd_backup_backups::records::Records;
+use etcd_backup_core::answer::{BackupList, ListedBackup, Status, TakenSnapshot};
 use etcd_backup_core::bail;
-use etcd_backup_core::cluster::{VolumeState, clusters};
-use etcd_backup_core::error::{AwsError, Error};
-use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore_event::{Action, Event};
-use etcd_backup_core::restore_record::{Purpose, Stage};
+use etcd_backup_core::command::Commands;
+use etcd_backup_core::error::Error;
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::ids::RestoreId;
+use etcd_backup_core::problem::{Outdated, Problem};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::report::Report;
+use etcd_backup_core::restore::{Reason, Restore, Stage};
 use etcd_backup_core::settings::Settings;
-use futures::future::join_all;
-use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
-use tokio::time::timeout;
+use serde::Serialize;
 
-use crate::decide::Decision;
-use crate::inventory::Inventory;
-use crate::run::Runner;
-
-/// A person gets an answer within this time. The AWS CLI waits for a minute.
-const ANSWER_WITHIN: SignedDuration = SignedDuration::from_secs(30);
-/// The time that a scheduled invocation keeps in reserve for its last write.
+/// The time that an invocation keeps in reserve for its last write.
 const RESERVE: SignedDuration = SignedDuration::from_secs(10);
+/// Temporary failures of AWS are repeated for at least 5 minutes.
+const PATIENCE: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(10))
+    .with_max_times(30);
+
+/// The answer of an invocation.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub enum Answer {
+    /// About a plan, a restore or a drill.
+    Status(Box<Status>),
+    /// The answer of `list`.
+    List(BackupList<ListedBackup>),
+    /// The answer of `backup`.
+    Taken(BackupList<TakenSnapshot>),
+    /// For the schedule.
+    Nothing {},
+}
+
+/// What all parts of an invocation need.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    aws: &'a Aws,
+    settings: &'a Settings,
+    records: Records<'a>,
+    commands: &'a Commands,
+    /// When the invocation must be over.
+    deadline: Timestamp,
+}
+
+impl<'a> Context<'a> {
+    fn new(aws: &'a Aws, settings: &'a Settings, invocation: &'a Invocation) -> Self {
+        Self {
+            aws,
+            settings,
+            records: Records::new(aws, settings),
+            commands: &invocation.commands,
+            deadline: invocation.deadline - RESERVE,
+        }
+    }
+
+    fn time_left(self) -> Duration {
+        Duration::try_from(self.deadline.duration_since(Timestamp::now())).unwrap_or_default()
+    }
+
+    fn report(self, action: Action) -> Report<'a> {
+        let (commands, now) = (self.commands, Timestamp::now());
+        Report {
+            action,
+            commands,
+            now,
+        }
+    }
+
+    /// Repeats work while AWS fails temporarily, for longer than the SDK does.
+    async fn patiently<T, Work: Future<Output = Result<T, Problem>>>(
+        self,
+        work: impl FnMut() -> Work,
+    ) -> Result<T, Problem> {
+        let may_repeat = |problem: &Problem| {
+            problem.outage().is_some() && self.time_left() > Duration::from_secs(60)
+        };
+        work.retry(PATIENCE).when(may_repeat).await
+    }
+}
 
 /// Handles one invocation.
-pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Value, Error> {
-    let Some(table) = &settings.restores_table else {
+///
+/// # Errors
+///
+/// If the event is refused. If a restore has begun, its problem is in the answer instead.
+pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Answer, Error> {
+    if settings.records.is_none() {
         bail!(
             InvalidSetting,
             "RESTORES_TABLE=\"\": expected the name of the DynamoDB table for the records of restores"
         );
-    };
-    let is_scheduled = is_from_aws(&invocation.event);
-    let runner = Runner {
-        aws: &aws,
-        settings: &settings,
-        table,
-        deadline: if is_scheduled {
-            invocation.deadline - RESERVE
-        } else {
-            invocation.now + ANSWER_WITHIN
-        },
-    };
-    if is_scheduled {
-        return scheduled::continue_all(runner).await;
+    }
+    let context = Context::new(&aws, &settings, &invocation);
+    if is_from_aws(&invocation.event) {
+        schedule::run(context).await?;
+        return Ok(Answer::Nothing {});
     }
     let event = Event::read(&invocation.event)?;
-    match event.action {
-        Action::List => list(runner, &event.cluster).await,
-        Action::Status => status(runner, &event).await,
-        Action::Backup => back_up(runner, &event.cluster).await,
-        Action::Plan => plan_or_restore(runner, &event, Purpose::Plan).await,
-        Action::Restore => plan_or_restore(runner, &event, Purpose::Restores).await,
+    let status = |status| Answer::Status(Box::new(status));
+    let answer = match (event.action, &event.restore_id) {
+        (Action::List, _) => backups::list(context, &event.cluster)
+            .await
+            .map(Answer::List),
+        (Action::Backup, _) => backups::take(context, &event.cluster)
+            .await
+            .map(Answer::Taken),
+        (Action::Plan, _) => only_plan(context, &event).await.map(status),
+        (Action::Restore, None) => restore_if_lost(context, &event).await.map(status),
+        (Action::Restore, Some(id)) => restore_by_id(context, &event, id).await.map(status),
+        (Action::Status, _) => show(context, &event).await.map(status),
+        (Action::Cancel, _) => cancel(context, &event).await.map(status),
+        (Action::Drill, _) => drill(context, &event).await.map(status),
+    };
+    answer.map_err(|problem| problem.error(&event, context.commands))
+}
+
+async fn only_plan(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
+    let (plan, _) = plan::make_and_keep(context, event).await?;
+    Ok(context.report(Action::Plan).of_plan(&plan, None))
+}
+
+/// Handles an event without an action. It only restores a cluster that has nothing to lose.
+async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
+    let restores = || async { Ok(context.records.restores(&event.cluster).await?) };
+    let record = carry_out::end_if_idle(context, context.patiently(restores).await?).await?;
+    if let Some(unfinished) = record.unfinished() {
+        return status_in(context, event, &record, unfinished.id());
     }
-}
-
-async fn list(runner: Runner<'_>, cluster: &ClusterName) -> Result<Value, Error> {
-    let restores = runner.record(cluster, Purpose::Restores).await?;
-    Ok(answer::backups(cluster, &runner.listing(&restores).await?))
-}
-
-/// Takes a snapshot of each etcd volume, with the volume's tags.
-async fn back_up(runner: Runner<'_>, cluster: &ClusterName) -> Result<Value, Error> {
-    let restores = runner.record(cluster, Purpose::Restores).await?;
-    let mut volumes = ec2::cluster_volumes(runner.aws, cluster).await?;
-    volumes.retain(|volume| volume.state == VolumeState::Usable);
-    // An incomplete restore may have removed the tags of the old volumes, although etcd still runs on them.
-    for member in restores
-        .incomplete()
-        .iter()
-        .flat_map(|restore| restore.members.values())
-    {
-        let old = volumes
-            .iter_mut()
-            .find(|old| member.old.first() == Some(&old.id));
-        if let Some((old, new)) = old.zip(member.new.as_ref()) {
-            old.tags.clone_from(&new.tags);
+    let (plan, backup) = plan::make_and_keep(context, event).await?;
+    if plan.remains.is_some() {
+        return Ok(context.report(Action::Restore).of_plan(&plan, None));
+    }
+    match carry_out::start(context, &plan, backup).await {
+        // The same event was sent twice, and the other invocation was faster.
+        Err(Problem::PlanOutdated(.., Outdated::OtherRestore)) => {
+            let record = restores().await?;
+            status_in(
+                context,
+                event,
+                &record,
+                record.latest().map_or(&plan.id, Restore::id),
+            )
         }
+        record => status_in(context, event, &record?, &plan.id),
     }
-    let Some(etcd) = clusters(&volumes, []).remove(cluster) else {
-        // This fails if the name of the cluster is wrong.
-        runner.listing(&restores).await?;
-        bail!(
-            InvalidEvent,
-            "{cluster} has no etcd volumes any more, so there is nothing to back up. To see what a restore of its newest \
-             backup would do:\n{}",
-            Action::Plan.command(cluster)
-        );
-    };
-    let members = etcd.volumes.iter();
-    let volumes = members.flat_map(|(key, volumes)| repeat(key).zip(volumes));
-    let snapshots = volumes.map(async |(key, volume)| {
-        let mut tags = volume.tags.clone();
-        tags.retain(|key, _| !key.starts_with("aws:"));
-        let snapshot = ec2::create_snapshot(runner.aws, &volume.id, &tags).await?;
-        Ok::<_, AwsError>((key.clone(), snapshot))
-    });
-    // If EC2 refuses one, it still takes the others.
-    let snapshots: Vec<_> = join_all(snapshots).await.into_iter().try_collect()?;
-    Ok(answer::taken_snapshots(cluster, &snapshots))
 }
 
-async fn status(runner: Runner<'_>, event: &Event) -> Result<Value, Error> {
-    let (restores, plans) = runner.restores_and_plans(&event.cluster).await?;
-    let (record, restore) = decide::status(event, &restores, &plans)?;
-    let mut restore = restore.clone();
-    if restore.stage == Stage::Planned {
-        restore.problem = decide::carry_out(&restore, &restores, Timestamp::now()).err();
-    }
-    Ok(runner.report(record, &restore).await.answer(event))
-}
-
-/// Plans or restores. Other invocations may change the records, so each round reads them again.
-async fn plan_or_restore(
-    runner: Runner<'_>,
+/// Carries out a plan, or goes on with its restore.
+async fn restore_by_id(
+    context: Context<'_>,
     event: &Event,
-    purpose: Purpose,
-) -> Result<Value, Error> {
-    // Until the volumes exist, nothing that the cluster uses has changed. So it costs no downtime if the schedule goes on
-    // a minute later. If somebody names an unfinished restore, the schedule is possibly broken.
-    let mut last_stage = match event.restore_id {
-        Some(_) => Stage::Done,
-        None => Stage::CreatingVolumes,
+    id: &RestoreId,
+) -> Result<Status, Problem> {
+    let Context { records, .. } = context;
+    let both = || async {
+        Ok(tokio::try_join!(
+            records.restores(&event.cluster),
+            records.plans(&event.cluster)
+        )?)
     };
-    loop {
-        let (restores, plans) = runner.restores_and_plans(&event.cluster).await?;
-        let now = Timestamp::now();
-        let (decision, mut record) = match purpose {
-            Purpose::Restores => (
-                decide::restore(event, &restores, &plans, now)?,
-                restores.clone(),
-            ),
-            Purpose::Plan | Purpose::Check => (decide::plan(event, &plans, now), plans.clone()),
-        };
-        let id = match decision {
-            Decision::Answer(restore) => restore.id.clone(),
-            Decision::Continue(restore) if record.is_locked(now) => restore.id.clone(),
-            Decision::Continue(restore) => {
-                runner.run(&mut record, last_stage).await?;
-                // Another invocation may have taken over.
-                record = runner.record(&event.cluster, purpose).await?;
-                restore.id.clone()
-            }
-            Decision::Start(mut restore) => {
-                // The id may be that of a plan, which is no sign of a broken schedule.
-                last_stage = Stage::CreatingVolumes;
-                // Nothing is written before the restore is possible, unless that takes too long to find out.
-                // Then it is the first step of the loop.
-                let prepare = async {
-                    let inventory = Inventory::read(runner.aws, &restore).await?;
-                    runner.prepare(&mut restore, &inventory, purpose).await
-                };
-                if let Ok(Err(error)) = timeout(runner.time_left(), prepare).await
-                    && !error.is_transient
-                {
-                    return Err(error);
-                }
-                let (id, goes_on) = (restore.id.clone(), restore.is_unfinished());
-                record.add(*restore, now);
-                if !runner.save(&mut record).await? || goes_on {
-                    // The next round finds it, or the one that was faster, in the record.
-                    continue;
-                }
-                id
-            }
-        };
-        let restore = record.find(&id).ok_or_else(|| record.not_found(&id))?;
-        return Ok(runner.report(&record, restore).await.answer(event));
+    let (restores, plans) = context.patiently(both).await?;
+    let record = if restores.find(id).is_some() {
+        carry_out::go_on(context, restores, id).await?
+    } else {
+        let plan = plans.entries.iter().find(|plan| plan.id == *id);
+        carry_out::start(
+            context,
+            plan.ok_or(Problem::RestoreNotFound(id.clone()))?,
+            None,
+        )
+        .await?
+    };
+    status_in(context, event, &record, id)
+}
+
+async fn cancel(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
+    let mut record = context.records.restores(&event.cluster).await?;
+    if event
+        .restore_id
+        .as_ref()
+        .is_some_and(|id| record.find(id).is_none())
+    {
+        record = context.records.drills(&event.cluster).await?;
     }
+    let unfinished = record.unfinished().map(Restore::id);
+    let id = unfinished.filter(|id| event.restore_id.as_ref().is_none_or(|named| named == *id));
+    let id = id.ok_or(Problem::NothingToCancel)?.clone();
+    status_in(
+        context,
+        event,
+        &carry_out::cancel(context, record, &id).await?,
+        &id,
+    )
+}
+
+/// Makes a drill, or goes on with an unfinished one.
+async fn drill(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
+    let drills =
+        carry_out::end_if_idle(context, context.records.drills(&event.cluster).await?).await?;
+    let drills = match drills.unfinished() {
+        Some(unfinished) => carry_out::follow(context, &drills.key, unfinished.id(), None).await?,
+        None => {
+            let (plan, backup) = plan::make(context, event).await?;
+            carry_out::drill(context, plan, backup).await?
+        }
+    };
+    let id = drills.latest().ok_or(Problem::NeverRestored)?.id();
+    status_in(context, event, &drills, id)
+}
+
+/// Answers about the named plan, restore or drill. Without an id: about an unfinished restore, or else the latest of the first two.
+async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
+    let (records, cluster, now) = (context.records, &event.cluster, Timestamp::now());
+    let (restores, plans) = tokio::try_join!(records.restores(cluster), records.plans(cluster))?;
+    let (restore, plan) = (restores.latest(), plans.latest());
+    let is_shown = |restore: &&Restore| {
+        restore.is_unfinished() || plan.is_none_or(|plan| plan.made_at <= restore.stage_began_at)
+    };
+    let latest = restore
+        .filter(is_shown)
+        .map(Restore::id)
+        .or(plan.map(|plan| &plan.id));
+    let id = event
+        .restore_id
+        .as_ref()
+        .or(latest)
+        .ok_or(Problem::NeverRestored)?;
+    if restores.find(id).is_some() {
+        return status_in(context, event, &restores, id);
+    }
+    match plans.entries.iter().find(|plan| plan.id == *id) {
+        Some(plan) => {
+            let outdated = carry_out::check_current(plan, &restores, now).err();
+            Ok(context
+                .report(event.action)
+                .of_plan(plan, outdated.as_ref()))
+        }
+        None => status_in(context, event, &records.drills(cluster).await?, id),
+    }
+}
+
+/// The answer about a restore or a drill. One that is idle is shown as cancelled, because it will never go on.
+fn status_in(
+    context: Context<'_>,
+    event: &Event,
+    record: &Record<Restore>,
+    id: &RestoreId,
+) -> Result<Status, Problem> {
+    let (report, mut record) = (context.report(event.action), record.clone());
+    if record.is_idle(report.now)
+        && let Some(idle) = record.entries.last_mut()
+    {
+        idle.cancel(Reason::Idle, report.now);
+        idle.begin_stage(Stage::Cancelled, report.now);
+    }
+    let restore = record
+        .find(id)
+        .ok_or(Problem::RestoreNotFound(id.clone()))?;
+    Ok(report.of_restore(&record, restore))
 }

@@ -1,21 +1,22 @@
-//! The tags of new volumes.
+//! The tags of the volumes and snapshots that a restore creates.
 
 use etcd_backup_core::ids::{ClusterName, MemberKey, RestoreId};
+use etcd_backup_core::restore::Restore;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::tags::{self, Tags};
 use itertools::Itertools;
-use serde_json::json;
+use jiff::Timestamp;
 
 /// EC2 allows no more tags on a volume.
 const TAGS_MAX: usize = 50;
 
 /// Adds all tags by which masters, kops and DLM of any version find a member's volume. Removes the tags of AWS and of this
 /// project.
-pub fn complete(
+pub fn of_member(
     mut tags: Tags,
     cluster: &ClusterName,
     key: &MemberKey,
-    all_members: &str,
+    members: &[&MemberKey],
     settings: &Settings,
 ) -> Tags {
     let foreign = ["aws:", "dlm:", tags::OURS];
@@ -26,13 +27,17 @@ pub fn complete(
             tags.insert(key.to_owned(), value.to_owned());
         }
     };
+    let peers = members
+        .iter()
+        .filter(|other| other.etcd_cluster == key.etcd_cluster);
+    let all_members = peers.map(|peer| &peer.member).join(",");
     let etcd = format!("{}{}", tags::ETCD, key.etcd_cluster);
     // If the members are the same as before, they keep their order, because DLM may look for this value.
     let before = tags
         .get(&etcd)
         .and_then(|value| Some(value.split_once('/')?.1));
     let same = before.filter(|before| before.split(',').sorted().join(",") == all_members);
-    let all_members = same.unwrap_or(all_members);
+    let all_members = same.unwrap_or(&all_members);
     let value = format!("{}/{all_members}", key.member);
     let owned = format!("{}{cluster}", tags::CLUSTER_OWNED);
     set(&mut tags, &etcd, &value);
@@ -51,25 +56,70 @@ pub fn complete(
     tags
 }
 
-/// The tags with which a restore creates a volume. Masters, kops and DLM can't find it by them.
-pub fn at_creation(tags: &Tags, restore: &RestoreId, settings: &Settings) -> Tags {
-    let mut tags = tags.clone();
+/// The tags with which a restore creates the volume of a member. Masters, kops and DLM can't find it by them.
+///
+/// Other restores can, except if this is a drill.
+pub fn at_creation(
+    of_member: &Tags,
+    key: &MemberKey,
+    restore: &Restore,
+    settings: &Settings,
+) -> Tags {
+    let mut tags = of_member.clone();
     tags.retain(|key, _| !settings.is_service_tag(key) && key != tags::NAME);
-    tags.insert(tags::RESTORE.to_owned(), restore.to_string());
+    tags.extend(
+        [tags::RESTORE, tags::UNUSED].map(|key| (key.to_owned(), restore.id().to_string())),
+    );
+    tags.extend((!restore.is_drill).then(|| member_tag(key, restore)));
     tags
 }
 
-/// The tags of the snapshots that a restore takes and writes. They have no etcd tag, so they are never chosen by themselves.
-pub fn of_snapshot(cluster: &ClusterName, restore: &RestoreId) -> Tags {
+/// The tags of a snapshot that a restore writes.
+pub fn of_written_snapshot(restore: &Restore) -> Tags {
+    let mut tags = Tags::from(
+        [tags::RESTORE, tags::UNUSED].map(|key| (key.to_owned(), restore.id().to_string())),
+    );
+    tags.insert(
+        tags::WRITTEN_FOR.to_owned(),
+        restore.plan.cluster().to_string(),
+    );
+    tags
+}
+
+/// The tags of the snapshot of a member's old volume. It has no etcd tag, so it is never chosen by itself.
+pub fn of_way_back(key: &MemberKey, restore: &Restore) -> Tags {
     Tags::from([
-        (tags::CLUSTER.to_owned(), cluster.to_string()),
-        (tags::RESTORE.to_owned(), restore.to_string()),
+        (tags::CLUSTER.to_owned(), restore.plan.cluster().to_string()),
+        (tags::RESTORE.to_owned(), restore.id().to_string()),
+        member_tag(key, restore),
     ])
 }
 
-/// The option of the AWS CLI with which a new snapshot gets the tag that lets the function read it.
-pub fn cli_option(cluster: &ClusterName) -> String {
-    let tags = json!([{"Key": tags::CLUSTER, "Value": cluster}]);
-    let specifications = json!([{"ResourceType": "snapshot", "Tags": tags}]);
-    format!("--tag-specifications '{specifications}'")
+fn member_tag(key: &MemberKey, restore: &Restore) -> (String, String) {
+    (
+        tags::RESTORE_MEMBER.to_owned(),
+        format!("{key} {}", restore.started_at),
+    )
+}
+
+/// The restore that has made a volume or snapshot for a member, as its tags tell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub restore: RestoreId,
+    pub started_at: Timestamp,
+    pub member: MemberKey,
+}
+
+impl Origin {
+    /// `None` if no restore has made it, if a drill has, or if a volume has got the tags of its member since.
+    pub fn of(tags: &Tags) -> Option<Self> {
+        let (key, started_at) = tags.get(tags::RESTORE_MEMBER)?.split_once(' ')?;
+        let (etcd_cluster, member) = key.split_once('/')?;
+        let origin = Self {
+            restore: tags.get(tags::RESTORE)?.as_str().into(),
+            started_at: started_at.parse().ok()?,
+            member: MemberKey::new(etcd_cluster, member),
+        };
+        (origin.restore.is_valid() && origin.member.is_valid()).then_some(origin)
+    }
 }

@@ -11,12 +11,14 @@ mod stored;
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::backups::Listing;
 use etcd_backup_aws::function::Invocation;
+use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_core::backup::{Backup, Next};
 use etcd_backup_core::bail;
-use etcd_backup_core::error::{Error, ErrorKind, other_places, read_event};
+use etcd_backup_core::error::{Error, ErrorKind, read_event};
+use etcd_backup_core::event::{self, Action};
 use etcd_backup_core::ids::{BackupId, ClusterName};
+use etcd_backup_core::problem::state_store_note;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::text::list;
 use etcd_data::ReadError;
@@ -118,13 +120,20 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let time_left = invocation.deadline.duration_since(invocation.now) - RESERVE;
     let mut search = Search {
         event: &event,
-        listing: Listing::new(&aws, &settings, &event.cluster).await?,
+        listing: Catalog::new(&aws, &settings, &event.cluster)
+            .await
+            .map_err(|problem| {
+                problem.error(
+                    &event::Event::new(Action::Plan, &event.cluster),
+                    &invocation.commands,
+                )
+            })?,
         searched: BTreeMap::new(),
         kinds: BTreeSet::new(),
         found: None,
     };
     let searched = timeout(time_left.unsigned_abs(), search.run()).await;
-    let note = search.listing.failure_note();
+    let note = state_store_note(search.listing.state_store.failure.as_ref());
     // If the search has ended early, the objects may be older than necessary. That is better than none.
     if let Some(objects) = &search.found {
         let mut answer = Answer::new(&event, objects)?;
@@ -145,7 +154,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
 /// The search for the newest backup that has the namespace, and one of the names that the event asks for.
 struct Search<'a> {
     event: &'a Event,
-    listing: Listing<'a>,
+    listing: Catalog<'a>,
     /// The times of the backups that lack the objects.
     searched: BTreeMap<BackupId, Timestamp>,
     /// The kinds of objects that these backups have.
@@ -184,15 +193,17 @@ impl Search<'_> {
             let is_allowed =
                 |backup: &Backup, _: Option<&str>| backup.at <= at && !backup.is_pending;
             let allowed = self.listing.read_newest(is_allowed).await?;
-            let Next::Take(backup, facts) = allowed.newest(Timestamp::now()) else {
+            let Next::Take(backup, facts) = allowed.newest() else {
                 return Ok(None);
             };
             if self.searched.contains_key(&backup.id) {
                 return Ok(None);
             }
             // If it can't be read any more, the next round takes another one.
-            if let Some(database) = self.listing.database(backup).await? {
-                let found = self.objects_in(backup, facts.revision, database).await?;
+            if let Some(opened) = self.listing.open(backup).await? {
+                let found = self
+                    .objects_in(backup, facts.revision, opened.database)
+                    .await?;
                 if found.is_none() {
                     self.searched.insert(backup.id.clone(), backup.at);
                 }
@@ -253,10 +264,9 @@ impl Search<'_> {
         if self.searched.is_empty() {
             let when = event.at.map(|at| format!(" at or before {at}"));
             let message = format!(
-                "{} has no good backup{}. {}",
+                "{} has no good backup{}.",
                 event.cluster,
                 when.unwrap_or_default(),
-                other_places(&event.cluster)
             );
             return Error::new(ErrorKind::NoBackup, message);
         }

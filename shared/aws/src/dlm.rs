@@ -1,4 +1,6 @@
 //! DLM (Amazon Data Lifecycle Manager): the policy that takes the snapshots.
+//!
+//! Each function that calls DLM returns an [`AwsError`] if DLM refuses the call or doesn't answer.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +9,7 @@ use aws_sdk_dlm::types::{
     LifecyclePolicy, LifecyclePolicySummary, PolicyDetails, ResourceTypeValues, Schedule,
     SettablePolicyStateValues, Tag,
 };
+use etcd_backup_core::command::Commands;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
 use etcd_backup_core::tags::Tags;
@@ -24,16 +27,21 @@ pub const MANAGED_BY: (&str, &str) = ("managed-by", "etcd-backup");
 /// A policy that takes snapshots of volumes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
+    /// `policy-0123456789abcdef0`
     pub id: String,
     /// `ENABLED`, `DISABLED` or `ERROR`.
     pub state: String,
     /// Why it is in this state.
     pub status_message: String,
+    /// When it was created.
     pub created: Timestamp,
+    /// When it was last changed, or else created.
     pub modified: Timestamp,
     /// The ARN of the role that DLM assumes.
     pub role_arn: String,
+    /// The tags of the policy itself. Those of its volumes and snapshots are in `details`.
     pub tags: Tags,
+    /// Its target tags and schedules, in a form that [`update_policy`] accepts.
     pub details: PolicyDetails,
 }
 
@@ -65,6 +73,7 @@ pub struct Policies {
     pub others: Vec<Policy>,
 }
 
+/// Reads the policies of the Region that have schedules for volumes. One that is deleted meanwhile is left out.
 pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
     let listed = aws.dlm().get_lifecycle_policies().send().await;
     let listed = listed.map_err(aws_error("dlm:GetLifecyclePolicies"))?;
@@ -88,12 +97,16 @@ pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
 }
 
 /// What to do about a policy that takes snapshots of etcd volumes and isn't ours. It ends with a command.
-pub fn keep_or_adopt(region: &str, id: &str) -> String {
+pub fn keep_or_adopt(commands: &Commands, id: &str) -> String {
+    let update = commands
+        .aws("dlm update-lifecycle-policy")
+        .option("--policy-id", id);
     format!(
-        "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give \
-         it the right description, and see what would change:\n\
-         aws dlm update-lifecycle-policy --region {region} --policy-id {id} --description \
-         '{DLM_POLICY_DESCRIPTION}' && invoke converge '{{\"action\":\"plan\"}}'"
+        "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right \
+         description, and see what would change:\n{}",
+        update
+            .option("--description", DLM_POLICY_DESCRIPTION)
+            .and(commands.converge())
     )
 }
 
@@ -160,6 +173,10 @@ pub fn our_schedule<'a>(schedules: &'a [Schedule], name: &str) -> Option<&'a Sch
 }
 
 /// Adds our tag to a policy.
+///
+/// # Errors
+///
+/// `ResourceNotFoundException` if the policy is missing.
 pub async fn adopt_policy(aws: &Aws, arn: &str) -> Result<(), AwsError> {
     aws.dlm()
         .tag_resource()
@@ -203,6 +220,10 @@ pub async fn create_policy(
 }
 
 /// Enables a policy and replaces its role and details. Its description and tags stay.
+///
+/// # Errors
+///
+/// `ResourceNotFoundException` if the policy is missing, and `InvalidRequestException` if DLM rejects the details.
 pub async fn update_policy(
     aws: &Aws,
     id: &str,

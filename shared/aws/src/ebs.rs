@@ -3,220 +3,260 @@
 //! The SDK doesn't retry if the body of an answer is lost or damaged, and hundreds of parallel calls soon use up its
 //! retry quota. Therefore this module disables the SDK's retries and repeats whole calls itself.
 
-use std::io;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use aws_config::retry::RetryConfig;
 use aws_config::stalled_stream_protection::StalledStreamProtectionConfig;
+use aws_config::timeout::TimeoutConfig;
 use aws_sdk_ebs::Client;
-use aws_sdk_ebs::types::{Block, ChecksumAlgorithm, Tag};
-use aws_smithy_runtime_api::box_error::BoxError;
+use aws_sdk_ebs::types::{ChecksumAlgorithm, Tag};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::base64;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
-use backon::{ExponentialBuilder, Retryable};
+use backon::{ConstantBuilder, ExponentialBuilder, Retryable};
 use etcd_backup_core::cluster::Encryption;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::SnapshotId;
 use etcd_backup_core::tags::Tags;
 use futures::TryFutureExt;
-use futures::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete, lasting_error, none_if, transient_error};
+use crate::error::{aws_error, incomplete, none_if};
 
 const LIST: &str = "ebs:ListSnapshotBlocks";
 const GET: &str = "ebs:GetSnapshotBlock";
 const START: &str = "ebs:StartSnapshot";
 const PUT: &str = "ebs:PutSnapshotBlock";
 const COMPLETE: &str = "ebs:CompleteSnapshot";
-/// How many blocks of a snapshot are sent at the same time.
-const SENT_AT_ONCE: usize = 16;
+const NOT_FOUND: &str = "ResourceNotFoundException";
 /// Ten attempts in 15 to 30 seconds. The waits are random, so that throttled calls aren't all repeated at once.
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(100))
     .with_max_delay(Duration::from_secs(3))
     .with_max_times(9)
     .with_jitter();
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Bytes in a block.
-pub(crate) const BLOCK_BYTES: u64 = 512 * 1024;
+/// For each of these APIs, a new snapshot may not exist for two minutes (coldsnap, issues 43 and 141).
+const UNTIL_IT_EXISTS: ConstantBuilder = ConstantBuilder::new()
+    .with_delay(Duration::from_secs(5))
+    .with_max_times(30);
+/// A call fails if none at all has been answered for this time. With 5 Mbit/s, 32 blocks take half of it.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// EC2 gives up a snapshot that gets no block for this time. It is the lowest value that EC2 accepts.
+const WRITE_TIMEOUT_MINUTES: i32 = 10;
 /// A longer list would take more than 50 MiB of memory. The volumes of etcd have 20 GiB, which is a tenth of this.
 const BLOCKS_MAX: usize = 400_000;
 
-/// A client that doesn't repeat calls.
-pub(crate) fn client(aws: &Aws) -> Client {
-    let config = aws_sdk_ebs::config::Builder::from(&aws.0.config)
-        .retry_config(RetryConfig::disabled())
-        .stalled_stream_protection(StalledStreamProtectionConfig::disabled());
-    Client::from_conf(config.build())
+/// Bytes in a block.
+pub const BLOCK_BYTES: u64 = 512 * 1024;
+/// How many calls a process makes at the same time. More aren't faster with the network of a Lambda function.
+pub const CALLS_MAX: usize = 32;
+
+static CALLS: Semaphore = Semaphore::const_new(CALLS_MAX);
+/// How many calls have ended. While this grows, the connection is only slow.
+static ANSWERS: AtomicU64 = AtomicU64::new(0);
+
+/// A block of a snapshot that has data.
+#[derive(Clone, Debug)]
+pub struct Block {
+    /// Its offset in the volume, divided by [`BLOCK_BYTES`].
+    pub index: u64,
+    token: String,
 }
 
-/// Lists the blocks of a snapshot that have data, in ascending order. All other blocks have only zeros.
-///
-/// Also returns the size of its volume in bytes.
-pub(crate) async fn list_blocks(
-    ebs: &Client,
-    snapshot: &SnapshotId,
-) -> Result<(Vec<Block>, u64), AwsError> {
-    let list = ebs.list_snapshot_blocks().snapshot_id(snapshot.as_str());
-    let mut list = list.max_results(10_000);
-    let mut blocks = Vec::new();
-    loop {
-        let page = retry(LIST, || list.clone().send().map_err(ebs_error(LIST))).await?;
-        blocks.extend(page.blocks.into_iter().flatten());
-        if blocks.len() > BLOCKS_MAX {
-            return Err(lasting_error(
-                LIST,
-                "the snapshot has too much data to be read",
-            ));
+/// A client for the blocks of snapshots. Its errors are temporary only after ten attempts.
+#[derive(Clone, Debug)]
+pub struct Ebs {
+    aws: Aws,
+    client: Client,
+}
+
+impl Ebs {
+    /// A client without the SDK's retries and time limits.
+    pub fn new(aws: &Aws) -> Self {
+        let config = aws_sdk_ebs::config::Builder::from(aws.config())
+            .retry_config(RetryConfig::disabled())
+            .timeout_config(TimeoutConfig::disabled())
+            .stalled_stream_protection(StalledStreamProtectionConfig::disabled());
+        Self {
+            aws: aws.clone(),
+            client: Client::from_conf(config.build()),
         }
-        match page.next_token.filter(|token| !token.is_empty()) {
-            Some(token) => list = list.next_token(token),
-            None => {
-                let size_gib = page.volume_size.ok_or_else(|| incomplete(LIST))?;
-                return Ok((blocks, size_gib.unsigned_abs() << 30));
+    }
+
+    /// Lists the blocks of a snapshot that have data, in ascending order. Also returns the size of its volume in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Also if the snapshot has over 200 GB of data.
+    pub async fn list_blocks(&self, snapshot: &SnapshotId) -> Result<(Vec<Block>, u64), AwsError> {
+        let list = self
+            .client
+            .list_snapshot_blocks()
+            .snapshot_id(snapshot.as_str());
+        let mut list = list.max_results(10_000);
+        let mut blocks = Vec::new();
+        loop {
+            let page = retry(LIST, || list.clone().send().map_err(ebs_error(LIST))).await?;
+            for block in page.blocks.into_iter().flatten() {
+                let (index, token) = block
+                    .block_index
+                    .zip(block.block_token)
+                    .ok_or_else(|| incomplete(LIST))?;
+                let index = index.unsigned_abs().into();
+                blocks.push(Block { index, token });
+            }
+            if blocks.len() > BLOCKS_MAX {
+                return Err(AwsError::lasting(
+                    LIST,
+                    "the snapshot has too much data to be read",
+                ));
+            }
+            match page.next_token.filter(|token| !token.is_empty()) {
+                Some(token) => list = list.next_token(token),
+                None => {
+                    let size_gib = page.volume_size.ok_or_else(|| incomplete(LIST))?;
+                    return Ok((blocks, size_gib.unsigned_abs() << 30));
+                }
             }
         }
     }
-}
 
-/// Reads a block of [`BLOCK_BYTES`] bytes.
-pub(crate) async fn get_block(
-    ebs: Client,
-    snapshot: SnapshotId,
-    block: Block,
-) -> Result<Vec<u8>, AwsError> {
-    let get = ebs
-        .get_snapshot_block()
-        .snapshot_id(snapshot.as_str())
-        .set_block_index(block.block_index)
-        .set_block_token(block.block_token);
-    let attempt = || async {
-        let answer = get.clone().send().await.map_err(ebs_error(GET))?;
-        let body = answer.block_data.collect().await;
-        let contents = body
-            .map_err(|error| transient_error(GET, error.to_string()))?
-            .to_vec();
-        if contents.len() as u64 != BLOCK_BYTES || answer.checksum != Some(checksum(&contents)) {
-            return Err(transient_error(GET, "a block has a wrong size or checksum"));
-        }
-        Ok(contents)
-    };
-    retry(GET, attempt).await
+    /// Reads a block of [`BLOCK_BYTES`] bytes, and checks its checksum.
+    pub async fn get_block(self, snapshot: SnapshotId, block: Block) -> Result<Vec<u8>, AwsError> {
+        let get = self
+            .client
+            .get_snapshot_block()
+            .snapshot_id(snapshot.as_str());
+        let get = get.block_index(block.index as i32).block_token(block.token);
+        let attempt = || async {
+            let answer = get.clone().send().await.map_err(ebs_error(GET))?;
+            let body = answer.block_data.collect().await;
+            let contents = body
+                .map_err(|error| AwsError::transient(GET, error.to_string()))?
+                .to_vec();
+            if contents.len() as u64 != BLOCK_BYTES || answer.checksum != Some(checksum(&contents))
+            {
+                return Err(AwsError::transient(
+                    GET,
+                    "a block has a wrong size or checksum",
+                ));
+            }
+            self.aws.count_transferred(contents.len());
+            Ok(contents)
+        };
+        retry(GET, attempt).await
+    }
+
+    /// Begins a snapshot that has no volume. It fails if it gets no block for 10 minutes.
+    pub async fn start_snapshot(
+        &self,
+        size_gib: i32,
+        encryption: Option<&Encryption>,
+        tags: &Tags,
+    ) -> Result<SnapshotId, AwsError> {
+        let tags = tags
+            .iter()
+            .map(|(key, value)| Tag::builder().key(key).value(value).build());
+        let start = self
+            .client
+            .start_snapshot()
+            .volume_size(size_gib.into())
+            .timeout(WRITE_TIMEOUT_MINUTES)
+            .set_tags(Some(tags.collect()))
+            .set_encrypted(encryption.map(|_| true))
+            .set_kms_key_arn(encryption.and_then(|encryption| encryption.kms_key_arn.clone()))
+            // The same token returns the same snapshot, even if it has failed. So each attempt to write needs another one.
+            .client_token(Uuid::new_v4().to_string());
+        let started = retry(START, || start.clone().send().map_err(ebs_error(START))).await?;
+        Ok(started.snapshot_id.ok_or_else(|| incomplete(START))?.into())
+    }
+
+    /// Writes a block of [`BLOCK_BYTES`] bytes to a snapshot that was started.
+    pub async fn put_block(
+        &self,
+        snapshot: &SnapshotId,
+        index: u64,
+        block: Vec<u8>,
+    ) -> Result<(), AwsError> {
+        // The SDK's request can't be cloned, because it has a stream.
+        let checksum = checksum(&block);
+        let attempt = || {
+            let put = self
+                .client
+                .put_snapshot_block()
+                .snapshot_id(snapshot.as_str());
+            put.block_index(index as i32)
+                .data_length(block.len() as i32)
+                .checksum(&checksum)
+                .checksum_algorithm(ChecksumAlgorithm::ChecksumAlgorithmSha256)
+                .block_data(block.clone().into())
+                .send()
+                .map_err(ebs_error(PUT))
+        };
+        retry(PUT, attempt).await?;
+        self.aws.count_transferred(block.len());
+        Ok(())
+    }
+
+    /// Says that a snapshot has all its blocks. EC2 completes it some minutes later.
+    pub async fn complete_snapshot(
+        &self,
+        snapshot: &SnapshotId,
+        blocks: i32,
+    ) -> Result<(), AwsError> {
+        let complete = self
+            .client
+            .complete_snapshot()
+            .snapshot_id(snapshot.as_str());
+        let complete = complete.changed_blocks_count(blocks);
+        let attempt = || complete.clone().send().map_err(ebs_error(COMPLETE));
+        // If it still doesn't exist after all attempts, an answer was lost, and the snapshot is complete already.
+        none_if(NOT_FOUND, retry(COMPLETE, attempt).await).map(drop)
+    }
 }
 
 fn checksum(block: &[u8]) -> String {
     base64::encode(Sha256::digest(block))
 }
 
-/// Receives the index and the contents of a block.
-type SendBlock<'a> = dyn FnMut(u64, Vec<u8>) -> io::Result<()> + 'a;
-
-/// Writes a new snapshot that has no volume. `write` passes the index and the contents of each block that isn't empty.
-///
-/// EC2 completes the snapshot some minutes later.
-pub async fn write_snapshot(
-    aws: &Aws,
-    size_gib: i32,
-    encryption: Option<&Encryption>,
-    tags: &Tags,
-    write: impl FnOnce(&mut SendBlock) -> Result<(), BoxError> + Send + 'static,
-) -> Result<SnapshotId, AwsError> {
-    let ebs = &client(aws);
-    let snapshot = &start_snapshot(ebs, size_gib, encryption, tags).await?;
-    let (sender, mut receiver) = mpsc::channel(1);
-    let writing = spawn_blocking(move || {
-        write(&mut |index, block| {
-            let sent = sender.blocking_send((index, block));
-            sent.map_err(|_| io::Error::other("nobody sends the blocks any more"))
-        })
-    });
-    let blocks = stream::poll_fn(|context| receiver.poll_recv(context));
-    let count = blocks
-        .map(|(index, block)| put_block(ebs, snapshot, index, block))
-        .buffer_unordered(SENT_AT_ONCE)
-        .try_fold(0, async |count, ()| Ok(count + 1))
-        .await?;
-    let written = writing.await.map_err(BoxError::from).flatten();
-    written.map_err(|error| lasting_error(PUT, format!("the data can't be written: {error}")))?;
-    let complete = ebs.complete_snapshot().snapshot_id(snapshot.as_str());
-    let complete = complete.changed_blocks_count(count);
-    let attempt = || complete.clone().send().map_err(ebs_error(COMPLETE));
-    // If an answer was lost, the snapshot is complete already.
-    none_if("ResourceNotFoundException", retry(COMPLETE, attempt).await)?;
-    Ok(snapshot.clone())
-}
-
-async fn start_snapshot(
-    ebs: &Client,
-    size_gib: i32,
-    encryption: Option<&Encryption>,
-    tags: &Tags,
-) -> Result<SnapshotId, AwsError> {
-    let tags = tags.iter();
-    let tags = tags.map(|(key, value)| Tag::builder().key(key).value(value).build());
-    // The same token returns the same snapshot, even if it has failed. So each attempt to write needs another one.
-    let token = Uuid::new_v4();
-    let start = ebs
-        .start_snapshot()
-        .volume_size(size_gib.into())
-        .set_tags(Some(tags.collect()))
-        .set_encrypted(encryption.map(|_| true))
-        .set_kms_key_arn(encryption.and_then(|encryption| encryption.kms_key_arn.clone()))
-        .client_token(token.to_string());
-    let started = retry(START, || start.clone().send().map_err(ebs_error(START)));
-    let id = started.await?.snapshot_id;
-    Ok(id.ok_or_else(|| incomplete(START))?.into())
-}
-
-async fn put_block(
-    ebs: &Client,
-    snapshot: &SnapshotId,
-    index: u64,
-    block: Vec<u8>,
-) -> Result<(), AwsError> {
-    let attempt = || async {
-        let answer = ebs
-            .put_snapshot_block()
-            .snapshot_id(snapshot.as_str())
-            .block_index(index as i32)
-            .data_length(block.len() as i32)
-            .checksum(checksum(&block))
-            .checksum_algorithm(ChecksumAlgorithm::ChecksumAlgorithmSha256)
-            .block_data(block.clone().into())
-            .send()
-            .await;
-        answer.map(drop).map_err(|error| {
-            let mut error = ebs_error(PUT)(error);
-            // EBS may not know a new snapshot at once.
-            error.is_transient |= error.is("ResourceNotFoundException");
-            error
-        })
-    };
-    retry(PUT, attempt).await
-}
-
+/// Repeats a call after temporary errors, and while its snapshot doesn't exist yet.
 async fn retry<T, Call: Future<Output = Result<T, AwsError>>>(
     operation: &'static str,
     call: impl Fn() -> Call,
 ) -> Result<T, AwsError> {
-    let attempt = || async {
-        let answer = timeout(ATTEMPT_TIMEOUT, call()).await;
-        answer.unwrap_or_else(|_| Err(transient_error(operation, "no answer in time")))
-    };
-    attempt
-        .retry(BACKOFF)
-        .when(|error| error.is_transient)
-        .await
+    let attempt = || unless_silent(operation, call());
+    let attempts = || attempt.retry(BACKOFF).when(|error| error.is_transient);
+    let is_missing = |error: &AwsError| error.is(NOT_FOUND) && operation != START;
+    attempts.retry(UNTIL_IT_EXISTS).when(is_missing).await
+}
+
+/// Makes a call when it is its turn. Limits the time without any answer, and not the time of this transfer.
+async fn unless_silent<T>(
+    operation: &'static str,
+    call: impl Future<Output = Result<T, AwsError>>,
+) -> Result<T, AwsError> {
+    let (_turn, mut call) = (CALLS.acquire().await, pin!(call));
+    loop {
+        let answers = ANSWERS.load(Relaxed);
+        match timeout(SILENCE_MAX, &mut call).await {
+            Ok(answer) => {
+                ANSWERS.fetch_add(1, Relaxed);
+                return answer;
+            }
+            Err(_) if ANSWERS.load(Relaxed) == answers => {
+                return Err(AwsError::transient(operation, "no answer in time"));
+            }
+            Err(_) => {}
+        }
+    }
 }
 
 /// Converts an SDK error. If the KMS key is the reason, the message says what to do.
@@ -231,13 +271,16 @@ where
         let body: Value = body
             .and_then(|body| serde_json::from_slice(body).ok())
             .unwrap_or_default();
-        let is_caused_by_key = matches!(
+        let mut error = aws_error(operation)(error);
+        if matches!(
             body["Reason"].as_str(),
             Some("DEPENDENCY_ACCESS_DENIED" | "INVALID_CUSTOMER_KEY")
-        );
-        let mut error = aws_error(operation)(error);
-        if is_caused_by_key {
-            error.message += " The function's role can't use the KMS key. Name the key in the stack's parameter KmsKeyArns, and check its policy.";
+        ) {
+            error = error.with_advice("etcd-backup may not use the KMS key. Name the key in the stack's parameter KmsKeyArns, and check its policy.");
+        } else {
+            // Both usually end by themselves.
+            error.is_transient |= error.is("ConcurrentLimitExceededException")
+                || operation == PUT && error.is("ValidationException");
         }
         error
     }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use aws_smithy_types::DateTime;
+use ec2_sdk::operation::create_volume::builders::CreateVolumeFluentBuilder;
 use ec2_sdk::operation::describe_snapshots::builders::DescribeSnapshotsFluentBuilder;
 use ec2_sdk::types;
 use ec2_sdk::types::VolumeState::{Deleted, Deleting};
@@ -12,15 +13,20 @@ use etcd_backup_core::cluster::{
 };
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
-use etcd_backup_core::restore_record::NewVolume;
+use etcd_backup_core::plan::NewVolume;
+use etcd_backup_core::restore::Creation;
 use etcd_backup_core::tags::{CLUSTER, CLUSTER_OWNED, Tags};
 use jiff::Timestamp;
 
 use crate::Aws;
-use crate::error::{aws_error, incomplete};
+use crate::error::{aws_error, incomplete, is_throttling, none_if};
 
+const CREATE_VOLUME: &str = "ec2:CreateVolume";
 /// The largest page that EC2 returns.
 pub const PAGE_SIZE: i32 = 1000;
+
+/// The rate in MiB/s at which EC2 loads a new volume from its snapshot. This is the highest rate that EC2 offers.
+const INITIALIZATION_RATE: i32 = 300;
 
 /// An EC2 filter: its name, and values of which one must match. Values may have wildcards.
 pub type Filter = (String, Vec<String>);
@@ -31,6 +37,11 @@ pub fn has_tag_key<'a>(keys: impl IntoIterator<Item = &'a str>) -> Filter {
     ("tag-key".to_owned(), keys.collect())
 }
 
+/// The filter for resources that have this tag with this value.
+pub fn has_tag(key: &str, value: &str) -> Filter {
+    (format!("tag:{key}"), vec![value.to_owned()])
+}
+
 /// Lists the resources of a cluster, which may have only one of its two tags.
 ///
 /// EC2 combines filters with "and", so each tag needs its own call.
@@ -39,9 +50,8 @@ async fn of_cluster<T, Id: Ord>(
     list: impl AsyncFn(Filter) -> Result<Vec<T>, AwsError>,
     id: impl Fn(&T) -> &Id,
 ) -> Result<Vec<T>, AwsError> {
-    let filter = |key: &str, value: &str| (format!("tag:{key}"), vec![value.to_owned()]);
-    let by_name = list(filter(CLUSTER, cluster.as_str()));
-    let by_owner = list(filter(&format!("{CLUSTER_OWNED}{cluster}"), "owned"));
+    let by_name = list(has_tag(CLUSTER, cluster.as_str()));
+    let by_owner = list(has_tag(&format!("{CLUSTER_OWNED}{cluster}"), "owned"));
     let (mut found, by_owner) = tokio::try_join!(by_name, by_owner)?;
     found.extend(by_owner);
     found.sort_by(|a, b| id(a).cmp(id(b)));
@@ -154,20 +164,54 @@ pub async fn create_snapshot(
 }
 
 /// Creates a volume with these tags. A repeated call with the same client token returns the same volume.
+///
+/// Returns `None` if EC2 refuses it, and the initialization rate may be the reason: the account's quota for it may be used
+/// up, or EC2 may lack the capacity.
 pub async fn create_volume(
     aws: &Aws,
     new: &NewVolume,
+    creation: &Creation,
     zone: &str,
-    encryption: Option<&Encryption>,
     tags: &Tags,
-) -> Result<VolumeId, AwsError> {
-    const OPERATION: &str = "ec2:CreateVolume";
+) -> Result<Option<VolumeId>, AwsError> {
+    let create = volume_request(aws, new, zone, tags)
+        .set_snapshot_id(creation.snapshot.as_ref().map(SnapshotId::to_string))
+        .set_volume_initialization_rate(
+            creation
+                .has_initialization_rate
+                .then_some(INITIALIZATION_RATE),
+        )
+        .client_token(creation.client_token.to_string());
+    match create.send().await.map_err(aws_error(CREATE_VOLUME)) {
+        Ok(created) => Ok(Some(
+            created
+                .volume_id
+                .ok_or_else(|| incomplete(CREATE_VOLUME))?
+                .into(),
+        )),
+        Err(error)
+            if creation.has_initialization_rate
+                && error.code.is_some()
+                && !is_throttling(&error) =>
+        {
+            tracing::warn!("{error}. Trying without a volume initialization rate.");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn volume_request(
+    aws: &Aws,
+    new: &NewVolume,
+    zone: &str,
+    tags: &Tags,
+) -> CreateVolumeFluentBuilder {
     // EC2 returns the IOPS of a gp2 volume, but doesn't accept them in a request.
     let has_own_iops = new.kind.volume_type != "gp2";
-    let created = aws
-        .ec2()
+    let encryption = new.encryption.as_ref();
+    aws.ec2()
         .create_volume()
-        .set_snapshot_id(new.snapshot.as_ref().map(SnapshotId::to_string))
         .availability_zone(zone)
         .volume_type(new.kind.volume_type.as_str().into())
         .size(new.kind.size_gib)
@@ -175,14 +219,37 @@ pub async fn create_volume(
         .set_throughput(new.kind.throughput)
         .set_encrypted(encryption.map(|_| true))
         .set_kms_key_id(encryption.and_then(|encryption| encryption.kms_key_arn.clone()))
-        .set_volume_initialization_rate(new.initialization_rate)
-        .client_token(new.client_token.to_string())
         .tag_specifications(sdk_specification(types::ResourceType::Volume, tags))
+}
+
+/// Deletes a volume. It is no error if it is gone already. EC2 refuses while it creates the volume, or if that is attached.
+pub async fn delete_volume(aws: &Aws, volume: &VolumeId) -> Result<(), AwsError> {
+    let answer = aws
+        .ec2()
+        .delete_volume()
+        .volume_id(volume.as_str())
         .send()
-        .await
-        .map_err(aws_error(OPERATION))?;
-    let id = created.volume_id().map(VolumeId::from);
-    id.ok_or_else(|| incomplete(OPERATION))
+        .await;
+    none_if(
+        "InvalidVolume.NotFound",
+        answer.map_err(aws_error("ec2:DeleteVolume")),
+    )
+    .map(drop)
+}
+
+/// Deletes a snapshot. It is no error if it is gone already.
+pub async fn delete_snapshot(aws: &Aws, snapshot: &SnapshotId) -> Result<(), AwsError> {
+    let answer = aws
+        .ec2()
+        .delete_snapshot()
+        .snapshot_id(snapshot.as_str())
+        .send()
+        .await;
+    none_if(
+        "InvalidSnapshot.NotFound",
+        answer.map_err(aws_error("ec2:DeleteSnapshot")),
+    )
+    .map(drop)
 }
 
 fn sdk_specification(resource: types::ResourceType, tags: &Tags) -> types::TagSpecification {

@@ -1,20 +1,16 @@
 //! Converts errors of the AWS SDK to [`AwsError`].
 
+use aws_runtime::retries::classifiers::{THROTTLING_ERRORS, TRANSIENT_ERRORS};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
 use aws_smithy_runtime_api::client::result::SdkError;
 use aws_smithy_types::error::display::DisplayErrorContext;
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
 use etcd_backup_core::error::AwsError;
 
-/// The error codes for throttling. Some services return them with HTTP status 400.
-const THROTTLING: [&str; 7] = [
+/// The codes with which EC2 limits how fast snapshots are taken. The SDK doesn't know that they end by themselves.
+const SNAPSHOT_RATE_ERRORS: &[&str] = &[
     "ConcurrentSnapshotLimitExceeded",
     "SnapshotCreationPerVolumeRateExceeded",
-    "RequestLimitExceeded",
-    "Throttling",
-    "ThrottlingException",
-    "RequestThrottledException",
-    "ProvisionedThroughputExceededException",
 ];
 
 /// Converts an SDK error: `.map_err(aws_error("ec2:CreateVolume"))`.
@@ -36,24 +32,30 @@ where
         let code = refusal
             .and_then(|refusal| refusal.code().map(str::to_owned))
             .or_else(|| status.map(|status| format!("HTTP {status}")));
-        let is_throttled = code
-            .as_deref()
-            .is_some_and(|code| THROTTLING.contains(&code));
+        // Some services return these with HTTP status 400.
+        let passing = [THROTTLING_ERRORS, TRANSIENT_ERRORS, SNAPSHOT_RATE_ERRORS].concat();
+        let is_passing = code.as_deref().is_some_and(|code| passing.contains(&code));
         AwsError {
-            operation,
+            operation: operation.into(),
             message: match refusal {
                 Some(refusal) => refusal.message().unwrap_or("no message").trim().to_owned(),
                 None => DisplayErrorContext(&error).to_string(),
             },
             request_id: request_id.map(str::to_owned),
-            is_transient: is_throttled
+            is_transient: is_passing
                 || status.map_or(
                     !matches!(error, SdkError::ConstructionFailure(_)),
                     |status| status >= 500,
                 ),
             code,
+            advice: None,
         }
     }
+}
+
+/// Whether AWS has only asked the caller to slow down.
+pub(crate) fn is_throttling(error: &AwsError) -> bool {
+    THROTTLING_ERRORS.iter().any(|code| error.is(code))
 }
 
 /// Turns the error with this code into `None`.
@@ -64,26 +66,7 @@ pub(crate) fn none_if<T>(code: &str, answer: Result<T, AwsError>) -> Result<Opti
     }
 }
 
-/// The error for an answer that didn't arrive or is damaged.
-pub(crate) fn transient_error(operation: &'static str, message: impl Into<String>) -> AwsError {
-    AwsError {
-        operation,
-        code: None,
-        message: message.into(),
-        request_id: None,
-        is_transient: true,
-    }
-}
-
-/// The error for an answer that can't be used, however often the call is repeated.
-pub(crate) fn lasting_error(operation: &'static str, message: impl Into<String>) -> AwsError {
-    AwsError {
-        is_transient: false,
-        ..transient_error(operation, message)
-    }
-}
-
 /// The error for an answer without a field that AWS always returns.
 pub(crate) fn incomplete(operation: &'static str) -> AwsError {
-    transient_error(operation, "a field is missing in the answer")
+    AwsError::transient(operation, "a field is missing in the answer")
 }

@@ -2,17 +2,21 @@
 
 use std::fmt;
 
+use aws_lambda_events::eventbridge::EventBridgeEvent;
+use etcd_backup_core::command::Commands;
 use etcd_backup_core::error::{Error, ErrorKind};
 use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 use lambda_runtime::{Diagnostic, LambdaEvent, service_fn};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::Aws;
 
+/// An event, and where and when it is handled.
 #[derive(Clone, Debug)]
 pub struct Invocation {
+    /// The event as JSON.
     pub event: Value,
     /// When it began.
     pub now: Timestamp,
@@ -20,14 +24,19 @@ pub struct Invocation {
     pub deadline: Timestamp,
     /// `aws`, `aws-cn` or `aws-us-gov`.
     pub partition: String,
-    pub region: String,
+    /// The id of the account.
     pub account: String,
+    /// The Region, and what else the commands in messages need.
+    pub commands: Commands,
 }
 
 impl Invocation {
     /// The subject of an alert. People may get alerts from many accounts.
     pub fn subject(&self, what: &str) -> String {
-        format!("{what} in {}, account {}", self.region, self.account)
+        format!(
+            "{what} in {}, account {}",
+            self.commands.region, self.account
+        )
     }
 
     /// Reads the account from the function's ARN, because Lambda has no other place for it.
@@ -39,7 +48,7 @@ impl Invocation {
         let deadline = i64::try_from(event.context.deadline).ok();
         Self {
             partition: part(1),
-            region: part(3),
+            commands: Commands { region: part(3) },
             account: part(4),
             event: event.payload,
             now: Timestamp::now(),
@@ -52,9 +61,8 @@ impl Invocation {
 
 /// Whether the event comes from a schedule or an AWS service, and not from a person.
 pub fn is_from_aws(event: &Value) -> bool {
-    event["source"]
-        .as_str()
-        .is_some_and(|source| source.starts_with("aws."))
+    let event = EventBridgeEvent::<Value>::deserialize(event);
+    event.is_ok_and(|event| event.source.starts_with("aws."))
 }
 
 /// Handles invocations until Lambda stops the process. If a setting isn't accepted, each of them fails.
@@ -67,7 +75,7 @@ where
 {
     lambda_runtime::tracing::init_default_subscriber();
     let settings = Settings::read(&|name| std::env::var(name).ok());
-    let aws = Aws::from_environment().await;
+    let aws = Aws::load(None, None).await;
     let (handle, aws, settings) = (&handle, &aws, &settings);
     lambda_runtime::run(service_fn(|event: LambdaEvent<Value>| async move {
         let settings = settings.clone().map_err(Failure)?;
@@ -103,17 +111,24 @@ impl From<Failure> for Diagnostic {
 
 #[cfg(test)]
 mod tests {
-    use aws_lambda_events::eventbridge::EventBridgeEvent;
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn events_of_aws_are_recognized() {
-        let mut event = EventBridgeEvent::<Value>::default();
-        event.detail_type = "Scheduled Event".to_owned();
-        event.source = "aws.scheduler".to_owned();
-        assert!(is_from_aws(&json!(event)));
+        for event in [
+            include_str!("../../../events/converge/scheduler.json"),
+            include_str!("../../../events/converge/policy-error.json"),
+        ] {
+            assert!(
+                is_from_aws(&serde_json::from_str(event).unwrap()),
+                "{event}"
+            );
+        }
+        assert!(!is_from_aws(
+            &json!({"source": "aws.scheduler", "action": "apply"})
+        ));
         assert!(!is_from_aws(&json!({"action": "apply"})));
     }
 }

@@ -1,10 +1,14 @@
 //! The calls to AWS as plain functions, and the code that runs a Lambda function.
 //!
-//! If AWS refuses a call, a function returns an [`AwsError`](etcd_backup_core::error::AwsError). Other crates don't see
+//! If AWS refuses a call or doesn't answer, a function returns an [`AwsError`](etcd_backup_core::error::AwsError). The SDK has
+//! then tried for about 20 seconds. A function only has a section on errors if it can fail in another way.
+//!
+//! Other crates don't see
 //! SDK types, except DLM's `PolicyDetails`. The endpoint, the Region and the credentials come from the SDK's
 //! standard environment variables, so the tests run the same binaries as Lambda.
 
-pub mod backups;
+#![warn(missing_docs)]
+
 pub mod dlm;
 pub mod dynamodb;
 pub mod ebs;
@@ -17,14 +21,15 @@ pub mod s3;
 pub mod sns;
 
 mod error;
-mod snapshot_volume;
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
-use aws_config::{BehaviorVersion, SdkConfig};
+use aws_config::{BehaviorVersion, Region, SdkConfig};
 
 /// With these values, the SDK retries for about 20 seconds. That is enough if other tools have used up the rate limit.
 const ATTEMPTS_MAX: u32 = 8;
@@ -32,9 +37,72 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A page of 1,000 snapshots takes a few seconds at worst.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The clients for the AWS account that a function runs in.
+/// The clients for one AWS account and Region.
 #[derive(Clone, Debug)]
-pub struct Aws(Arc<Clients>);
+pub struct Aws {
+    clients: Arc<Clients>,
+    transferred_bytes: Arc<AtomicU64>,
+}
+
+impl Aws {
+    /// Reads the endpoint, the Region and the credentials from the environment, unless these arguments say otherwise.
+    pub async fn load(region: Option<String>, profile: Option<&str>) -> Self {
+        let retries = RetryConfig::standard()
+            .with_max_attempts(ATTEMPTS_MAX)
+            .with_max_backoff(BACKOFF_MAX);
+        let timeouts = TimeoutConfig::builder().operation_attempt_timeout(ATTEMPT_TIMEOUT);
+        let mut loader = aws_config::defaults(BehaviorVersion::latest())
+            .retry_config(retries)
+            .timeout_config(timeouts.build());
+        if let Some(region) = region {
+            loader = loader.region(Region::new(region));
+        }
+        if let Some(profile) = profile {
+            loader = loader.profile_name(profile);
+        }
+        Self {
+            clients: Arc::new(Clients::new(loader.load().await)),
+            transferred_bytes: Arc::default(),
+        }
+    }
+
+    /// The Region. It is empty if none is configured.
+    pub fn region(&self) -> String {
+        self.config()
+            .region()
+            .map(ToString::to_string)
+            .unwrap_or_default()
+    }
+
+    /// The same clients, with a count of transferred bytes that begins at 0.
+    pub fn with_own_count(&self) -> Self {
+        Self {
+            clients: self.clients.clone(),
+            transferred_bytes: Arc::default(),
+        }
+    }
+
+    /// The bytes of backups and snapshots that were sent and received so far.
+    pub fn transferred_bytes(&self) -> u64 {
+        self.transferred_bytes.load(Relaxed)
+    }
+
+    fn count_transferred(&self, bytes: usize) {
+        self.transferred_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    fn config(&self) -> &SdkConfig {
+        &self.clients.config
+    }
+
+    /// The Regions of the buckets that are known to be in another one, by name.
+    fn bucket_regions(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.clients
+            .bucket_regions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 macro_rules! clients {
     ($($service:ident: $sdk:ident),+ $(,)?) => {
@@ -43,26 +111,19 @@ macro_rules! clients {
         #[derive(Debug)]
         struct Clients {
             config: SdkConfig,
+            bucket_regions: Mutex<BTreeMap<String, String>>,
             $($service: OnceLock<$sdk::Client>,)+
         }
 
+        impl Clients {
+            fn new(config: SdkConfig) -> Self {
+                Self { config, bucket_regions: Mutex::default(), $($service: OnceLock::new(),)+ }
+            }
+        }
+
         impl Aws {
-            /// Reads the endpoint, the Region and the credentials from the environment.
-            pub async fn from_environment() -> Self {
-                let config = aws_config::defaults(BehaviorVersion::latest())
-                    .retry_config(RetryConfig::standard().with_max_attempts(ATTEMPTS_MAX).with_max_backoff(BACKOFF_MAX))
-                    .timeout_config(TimeoutConfig::builder().operation_attempt_timeout(ATTEMPT_TIMEOUT).build())
-                    .load()
-                    .await;
-                Self(Arc::new(Clients { config, $($service: OnceLock::new(),)+ }))
-            }
-
-            pub fn region(&self) -> String {
-                self.0.config.region().map(ToString::to_string).unwrap_or_default()
-            }
-
-            $(pub(crate) fn $service(&self) -> &$sdk::Client {
-                self.0.$service.get_or_init(|| $sdk::Client::new(&self.0.config))
+            $(fn $service(&self) -> &$sdk::Client {
+                self.clients.$service.get_or_init(|| $sdk::Client::new(self.config()))
             })+
         }
     };

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter};
 use ec2_sdk::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
 use ec2_sdk::types::{InstanceAttributeName, InstanceStateName};
+use etcd_backup_core::cluster::{Master, MasterGroup};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId};
-use etcd_backup_core::tags::{CLUSTER, ROLE_CONTROL_PLANE, ROLE_MASTER};
+use etcd_backup_core::tags::{CLUSTER, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER};
 
 use crate::Aws;
 use crate::ec2::{self, has_tag_key, sdk_filter};
@@ -16,28 +17,8 @@ use crate::error::{aws_error, incomplete};
 /// The role of kops nodes that only run an API server. They also write to etcd, so a restore replaces them, too.
 const ROLE_API_SERVER: &str = "k8s.io/role/apiserver";
 const ROLE_NODE: &str = "k8s.io/role/node";
+const DESCRIBE_GROUPS: &str = "autoscaling:DescribeAutoScalingGroups";
 const TERMINATE: &str = "ec2:TerminateInstances";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Master {
-    /// Whether EC2 is terminating it. Otherwise it is running, starting or stopped.
-    pub is_terminating: bool,
-    /// Whether it runs etcd. Nodes that only run an API server don't.
-    pub runs_etcd: bool,
-}
-
-/// An autoscaling group of a cluster's masters.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MasterGroup {
-    pub name: String,
-    /// Whether its instances run etcd. Nodes that only run an API server don't.
-    pub runs_etcd: bool,
-    /// The availability zones that it launches instances in.
-    pub zones: Vec<String>,
-    pub desired_capacity: i32,
-    pub instances: BTreeSet<InstanceId>,
-    pub suspended_processes: Vec<String>,
-}
 
 /// The cluster's masters that aren't terminated yet.
 pub async fn masters(
@@ -97,30 +78,55 @@ async fn instances(
 
 /// The autoscaling groups of the cluster's masters.
 pub async fn groups(aws: &Aws, cluster: &ClusterName) -> Result<Vec<MasterGroup>, AwsError> {
-    const OPERATION: &str = "autoscaling:DescribeAutoScalingGroups";
     let filter = Filter::builder()
         .name(format!("tag:{CLUSTER}"))
         .values(cluster.as_str());
-    let mut found = aws
-        .autoscaling()
-        .describe_auto_scaling_groups()
-        .filters(filter.build())
-        .into_paginator()
-        .items()
-        .send();
     let mut groups = Vec::new();
-    while let Some(group) = found.next().await {
-        let group = group.map_err(aws_error(OPERATION))?;
-        let has_role = |role| group.tags().iter().any(|tag| tag.key() == Some(role));
-        let runs_etcd = has_role(ROLE_MASTER) || has_role(ROLE_CONTROL_PLANE);
-        if runs_etcd || has_role(ROLE_API_SERVER) {
-            groups.push(read_group(&group, runs_etcd).ok_or_else(|| incomplete(OPERATION))?);
+    for group in describe_groups(aws, filter.build()).await? {
+        if runs_etcd(&group) || tag(&group, ROLE_API_SERVER).is_some() {
+            groups.push(read_group(&group).ok_or_else(|| incomplete(DESCRIBE_GROUPS))?);
         }
     }
     Ok(groups)
 }
 
-fn read_group(group: &AutoScalingGroup, runs_etcd: bool) -> Option<MasterGroup> {
+/// The clusters that have an autoscaling group of masters, except those with the tag `etcd-backup=off`.
+pub async fn clusters(aws: &Aws) -> Result<BTreeSet<ClusterName>, AwsError> {
+    let filter = Filter::builder()
+        .name("tag-key")
+        .values(ROLE_MASTER)
+        .values(ROLE_CONTROL_PLANE);
+    let groups = describe_groups(aws, filter.build()).await?;
+    let groups = groups
+        .iter()
+        .filter(|group| runs_etcd(group) && tag(group, OFF) != Some("off"));
+    let names = groups
+        .filter_map(|group| tag(group, CLUSTER))
+        .map(ClusterName::from);
+    Ok(names.filter(ClusterName::is_valid).collect())
+}
+
+async fn describe_groups(aws: &Aws, filter: Filter) -> Result<Vec<AutoScalingGroup>, AwsError> {
+    let describe = aws
+        .autoscaling()
+        .describe_auto_scaling_groups()
+        .filters(filter);
+    let groups = describe.into_paginator().items().send().try_collect().await;
+    groups.map_err(aws_error(DESCRIBE_GROUPS))
+}
+
+fn tag<'a>(group: &'a AutoScalingGroup, key: &str) -> Option<&'a str> {
+    let tag = group.tags().iter().find(|tag| tag.key() == Some(key))?;
+    Some(tag.value().unwrap_or_default())
+}
+
+fn runs_etcd(group: &AutoScalingGroup) -> bool {
+    tag(group, ROLE_MASTER)
+        .or(tag(group, ROLE_CONTROL_PLANE))
+        .is_some()
+}
+
+fn read_group(group: &AutoScalingGroup) -> Option<MasterGroup> {
     let instances = group
         .instances()
         .iter()
@@ -131,7 +137,7 @@ fn read_group(group: &AutoScalingGroup, runs_etcd: bool) -> Option<MasterGroup> 
         .filter_map(|process| process.process_name());
     Some(MasterGroup {
         name: group.auto_scaling_group_name()?.to_owned(),
-        runs_etcd,
+        runs_etcd: runs_etcd(group),
         zones: group.availability_zones().to_vec(),
         desired_capacity: group.desired_capacity()?,
         instances: instances.map(InstanceId::from).collect(),
@@ -172,6 +178,7 @@ pub async fn may_terminate(aws: &Aws, instances: &BTreeSet<InstanceId>) -> Resul
     }
 }
 
+/// Terminates instances. Their autoscaling groups replace them.
 pub async fn terminate(aws: &Aws, instances: &BTreeSet<InstanceId>) -> Result<(), AwsError> {
     let answer = termination(aws, instances).send().await;
     answer.map(drop).map_err(aws_error(TERMINATE))

@@ -4,49 +4,48 @@
 //! member's volume, or one of the backups that kops makes itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, Snapshot, SnapshotState};
+use crate::folder::Folder;
 use crate::ids::{BackupId, VolumeId};
-use crate::state_store::Folder;
+use crate::text::{Limited, shown};
 
 /// A backup is compared with those from this time before it.
 const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// EC2 usually writes a snapshot within minutes. After this time, an older backup is better than to wait.
-const WRITTEN_WITHIN: SignedDuration = SignedDuration::from_mins(15);
-/// How many unusable backups a message lists.
-const LISTED_MAX: usize = 3;
+/// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
+const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 
 /// A backup, whether or not anybody has read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
+    /// The id by which people name it.
     pub id: BackupId,
     /// When it was taken.
     pub at: Timestamp,
+    /// Where it is.
     pub source: Source,
+    /// Whether EC2 is still writing it.
     pub is_pending: bool,
 }
 
 impl Backup {
+    /// A snapshot as a backup.
     pub fn of_snapshot(snapshot: &Snapshot) -> Self {
         Self {
-            id: snapshot.id.as_str().into(),
+            id: BackupId::Snapshot(snapshot.id.clone()),
             at: snapshot.started,
             source: Source::Volume(snapshot.volume_id.clone()),
             is_pending: snapshot.state == SnapshotState::Pending,
         }
     }
 
-    /// What people are told if it is doubtful.
-    pub fn doubt_warning(&self) -> String {
-        format!(
-            "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data and \
-             began anew.",
-            self.at
-        )
+    /// Whether its time is later than now, by more than clocks usually differ.
+    pub fn is_from_future(&self, now: Timestamp) -> bool {
+        self.at > now + SignedDuration::from_mins(15)
     }
 
     /// The backups of a cluster. Copies of snapshots aren't among them, because nobody knows how old their data is.
@@ -55,14 +54,10 @@ impl Backup {
         for (_, snapshots) in etcd.snapshots.iter().filter(|(key, _)| key.is_main()) {
             backups.extend(snapshots.iter().copied().map(Self::of_snapshot));
         }
-        for folder in folders.iter().filter(|folder| folder.is_main()) {
-            backups.extend(folder.backups().map(|(at, name)| Self {
-                id: name.into(),
-                at,
-                source: Source::StateStore,
-                is_pending: false,
-            }));
-        }
+        let main = folders
+            .iter()
+            .filter(|folder| folder.etcd_cluster.is_main());
+        backups.extend(main.flat_map(Folder::backups));
         backups
     }
 }
@@ -72,6 +67,7 @@ impl Backup {
 pub enum Source {
     /// It is a snapshot of this volume, which may no longer exist.
     Volume(VolumeId),
+    /// kops has written it to its state store.
     StateStore,
 }
 
@@ -102,17 +98,78 @@ pub enum Verdict {
 pub struct Facts {
     /// When something was last written to the data. If that is unknown, it is the time of the backup.
     pub data_at: Timestamp,
+    /// etcd's revision.
     pub revision: u64,
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
     pub kubernetes_id: Option<String>,
-    /// What is in it, for a person to recognize it: `14 namespaces, 212 pods, data of 06:14`.
-    pub contents: String,
+    /// The version of the masters' kubelets, for example `1.34.3`.
+    pub kubernetes_version: Option<String>,
+    /// The number of namespaces.
+    pub namespaces: usize,
+    /// The number of pods.
+    pub pods: usize,
     /// The names of etcd's members, for example `a`.
     pub members: Vec<String>,
     /// The version of etcd that ran.
     pub etcd_version: Option<String>,
-    /// Problems of the running etcd that the backup shows.
-    pub warnings: Vec<String>,
+    /// The size of the database.
+    pub size_bytes: u64,
+    /// Whether the member's volume is full, so that etcd stops at its next write.
+    pub is_volume_full: bool,
+    /// The SHA-256 of the database, in hexadecimal digits.
+    pub sha256: String,
+}
+
+impl Facts {
+    /// What is in a backup of this time, for a person to recognize it: `14 namespaces, 212 pods, data of 06:14`.
+    pub fn contents(&self, taken_at: Timestamp) -> String {
+        let day = |time: Timestamp| time.as_second().div_euclid(86_400);
+        let format = if day(self.data_at) == day(taken_at) {
+            "%H:%M"
+        } else {
+            "%F %H:%M"
+        };
+        let version = self
+            .kubernetes_version
+            .as_ref()
+            .map(|version| format!(", Kubernetes {version}"));
+        let (namespaces, pods, time) = (self.namespaces, self.pods, self.data_at.strftime(format));
+        format!(
+            "{namespaces} namespaces, {pods} pods, data of {time}{}",
+            version.unwrap_or_default()
+        )
+    }
+
+    /// Whether this project has restored the etcd that the backup is from.
+    pub fn is_restored(&self) -> bool {
+        self.revision >= RESTORED_REVISION_MIN
+    }
+}
+
+/// Backups that can't be used, each with what was found in it. That is `None` if EC2 is still writing it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unusable(Limited<(Backup, Option<Verdict>), 3>);
+
+impl Unusable {
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Display for Unusable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            &self
+                .0
+                .lines(|(Backup { id, at, .. }, verdict)| match verdict {
+                    Some(Verdict::Damaged(reason) | Verdict::Unreadable(reason)) => {
+                        format!("{id} of {at}: {}", shown(reason))
+                    }
+                    _ => format!("{id} of {at}: EC2 is still writing it."),
+                }),
+        )
+    }
 }
 
 /// The backups of a cluster.
@@ -122,8 +179,6 @@ pub struct Backups {
     pub all: Vec<Backup>,
     /// Those that somebody has read.
     pub known: BTreeMap<BackupId, Verdict>,
-    /// The ids of the Kubernetes clusters that people have restored. Their backups aren't doubtful.
-    pub accepted: BTreeSet<String>,
 }
 
 /// What to do next to choose a backup.
@@ -131,8 +186,7 @@ pub struct Backups {
 pub enum Next<'a> {
     /// Read this one, and then choose again.
     Read(&'a Backup),
-    /// Wait until EC2 has written this one.
-    Wait(&'a Backup),
+    /// This one has the newest data.
     Take(&'a Backup, &'a Facts),
     /// There is no good one.
     Nothing,
@@ -156,6 +210,7 @@ impl Backups {
         self.all.sort_by(|a, b| (b.at, &b.id).cmp(&(a.at, &a.id)));
     }
 
+    /// Those that meet a condition.
     pub fn filter(&self, condition: impl Fn(&Backup) -> bool) -> Self {
         let mut backups = self.clone();
         backups.all.retain(condition);
@@ -180,7 +235,7 @@ impl Backups {
     ///
     /// The time of a backup doesn't tell how old its data is: a member that was cut off on Monday has Monday's data in
     /// today's snapshot. So the newest good backup of each source is a candidate. It isn't read if its data can't be newer.
-    pub fn newest(&self, now: Timestamp) -> Next<'_> {
+    pub fn newest(&self) -> Next<'_> {
         let mut seen = BTreeSet::new();
         let mut best: Option<(&Backup, &Facts)> = None;
         for backup in &self.all {
@@ -202,9 +257,6 @@ impl Backups {
                 }
                 Some(_) => {}
                 None if !backup.is_pending => return Next::Read(backup),
-                None if now.duration_since(backup.at) < WRITTEN_WITHIN => {
-                    return Next::Wait(backup);
-                }
                 None => {}
             }
         }
@@ -270,28 +322,22 @@ impl Backups {
         self.facts(backup)?.kubernetes_id.as_deref()
     }
 
+    /// Somebody who has restored a Kubernetes cluster wants it, so its later backups aren't doubtful.
     fn unaccepted_id(&self, backup: &Backup) -> Option<&str> {
-        let id = self.kubernetes_id(backup);
-        id.filter(|id| !self.accepted.contains(*id))
+        let facts = self.facts(backup).filter(|facts| !facts.is_restored());
+        facts?.kubernetes_id.as_deref()
     }
 
-    /// Lists the unusable backups that are newer than `than`, and says why they are unusable. `None` if there are none.
-    pub fn unusable(&self, than: Option<&Backup>) -> Option<String> {
+    /// The unusable backups that are newer than `than`.
+    pub fn unusable(&self, than: Option<&Backup>) -> Unusable {
         let newer = self.all.iter();
         let newer = newer.take_while(|backup| than.is_none_or(|than| backup.id != than.id));
-        let mut reasons = newer.filter_map(|backup| {
-            let reason = match self.known.get(&backup.id) {
-                Some(Verdict::Damaged(reason) | Verdict::Unreadable(reason)) => reason,
-                None if backup.is_pending => "EC2 is still writing it.",
-                _ => return None,
-            };
-            Some(format!("{} of {}: {reason}", backup.id, backup.at))
+        let unusable = newer.filter_map(|backup| match self.known.get(&backup.id) {
+            Some(Verdict::Good(_)) => None,
+            None if !backup.is_pending => None,
+            verdict => Some((backup.clone(), verdict.cloned())),
         });
-        let listed = reasons.by_ref().take(LISTED_MAX).join("\n");
-        match reasons.count() {
-            0 => (!listed.is_empty()).then_some(listed),
-            more => Some(format!("{listed}\nand {more} more")),
-        }
+        Unusable(unusable.collect())
     }
 }
 
@@ -311,7 +357,7 @@ mod tests {
         let (mut all, mut known) = (Vec::new(), BTreeMap::new());
         for (source, backups) in (0_i64..).zip(sources.split(' ')) {
             for (day, backup) in (0_i64..).zip(backups.chars()) {
-                let id = BackupId::from(format!("{source}-{day}"));
+                let id = BackupId::Snapshot(format!("{source}-{day}").into());
                 let at = NOW - (24 * day).hours() - source.minutes();
                 let facts = |age: i64| {
                     let id = backup.to_ascii_uppercase().to_string();
@@ -363,17 +409,16 @@ mod tests {
             ("aaa", "take 0-0"),
             // These can't have newer data.
             ("A ?? ??", "take 0-0"),
-            // EC2 has written the second one for an hour.
-            ("pA", "wait 0-0"),
-            ("ppA", "wait 0-0"),
+            // Nobody waits for a snapshot that EC2 is still writing.
+            ("pA", "take 0-1"),
+            ("ppA", "take 0-2"),
             ("-pA", "take 0-2"),
             ("xx", "nothing"),
             ("-", "nothing"),
         ] {
             let backups = backups(sources);
-            let next = match backups.newest(NOW) {
+            let next = match backups.newest() {
                 Next::Read(backup) => format!("read {}", backup.id),
-                Next::Wait(backup) => format!("wait {}", backup.id),
                 Next::Take(backup, _) => format!("take {}", backup.id),
                 Next::Nothing => "nothing".to_owned(),
             };
@@ -418,12 +463,12 @@ mod tests {
     #[test]
     fn unusable_backups_are_listed_with_the_reason() {
         let backups = backups("xx!xxA");
-        insta::assert_snapshot!(backups.unusable(Some(&backups.all[5])).unwrap(), @r"
+        insta::assert_snapshot!(backups.unusable(Some(&backups.all[5])), @r"
         0-0 of 2026-11-22T07:30:00Z: a reason
         0-1 of 2026-11-21T07:30:00Z: a reason
         0-2 of 2026-11-20T07:30:00Z: a reason
         and 2 more
         ");
-        assert_eq!(backups.unusable(Some(&backups.all[0])), None);
+        assert!(backups.unusable(Some(&backups.all[0])).is_empty());
     }
 }

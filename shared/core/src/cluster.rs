@@ -1,4 +1,4 @@
-//! The etcd volumes and snapshots of each cluster, by member.
+//! The resources of a cluster: its etcd volumes and snapshots by member, and its masters.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,23 +20,30 @@ const SNAPSHOT_LAG_MAX: SignedDuration = SignedDuration::from_hours(48);
 /// An EBS volume that isn't being deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
+    /// Its id.
     pub id: VolumeId,
+    /// Whether it can be used.
     pub state: VolumeState,
     /// When it was created, to the second.
     pub created: Timestamp,
     /// Whether it was created from a snapshot. kops creates blank volumes.
     pub is_from_snapshot: bool,
+    /// Its availability zone.
     pub zone: String,
+    /// Its size, type and performance.
     pub kind: VolumeKind,
     /// `None` if it isn't encrypted.
     pub encryption: Option<Encryption>,
+    /// `None` if it isn't attached.
     pub attachment: Option<Attachment>,
+    /// All its tags.
     pub tags: Tags,
 }
 
 /// A volume's size, type and provisioned performance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeKind {
+    /// The size of the volume.
     pub size_gib: i32,
     /// `gp3`, `io2` or any other. This project passes it on and doesn't need to know it.
     pub volume_type: String,
@@ -46,14 +53,17 @@ pub struct VolumeKind {
     pub throughput: Option<i32>,
 }
 
+/// The encryption of a volume or a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
     /// The ARN of the KMS key. `None` for the account's default key.
     pub kms_key_arn: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The attachment of a volume to an instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
+    /// The instance that has the volume.
     pub instance: InstanceId,
     /// The device name, `/dev/xvdu`.
     pub device: String,
@@ -61,22 +71,29 @@ pub struct Attachment {
     pub delete_on_termination: bool,
 }
 
+/// Whether a volume can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeState {
+    /// EC2 is still creating it.
     Creating,
     /// It is available or in use.
     Usable,
+    /// It has failed for good.
     Error,
 }
 
+/// An EBS snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
+    /// Its id.
     pub id: SnapshotId,
     /// The volume that it is a snapshot of. The volume may no longer exist.
     pub volume_id: VolumeId,
+    /// Whether it can be used.
     pub state: SnapshotState,
     /// When it was started, to the second. It has the volume's data from this moment.
     pub started: Timestamp,
+    /// The size of the volume.
     pub size_gib: i32,
     /// `None` if it isn't encrypted.
     pub encryption: Option<Encryption>,
@@ -84,12 +101,14 @@ pub struct Snapshot {
     pub tags: Arc<Tags>,
 }
 
+/// Whether a snapshot can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotState {
     /// EC2 is still writing it, which can take hours.
     Pending,
     /// A volume can be created from it.
     Completed,
+    /// It has failed for good.
     Error,
     /// It is in the archive tier. Nobody can use it before it is restored from there.
     Archived,
@@ -101,6 +120,7 @@ impl Snapshot {
         !self.is_copy() && [SnapshotState::Pending, SnapshotState::Completed].contains(&self.state)
     }
 
+    /// The name of the DLM schedule that has taken it.
     pub fn schedule(&self) -> Option<&str> {
         self.tags.get(DLM_SCHEDULE).map(String::as_str)
     }
@@ -112,6 +132,32 @@ impl Snapshot {
     pub fn is_copy(&self) -> bool {
         self.volume_id.as_str() == "vol-ffffffff"
     }
+}
+
+/// An instance that runs an API server, and isn't terminated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Master {
+    /// Whether EC2 is terminating it. Otherwise it is running, starting or stopped.
+    pub is_terminating: bool,
+    /// Whether it runs etcd. Nodes that only run an API server don't.
+    pub runs_etcd: bool,
+}
+
+/// An autoscaling group of a cluster's masters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MasterGroup {
+    /// kops calls it `<instance group>.masters.<cluster>`.
+    pub name: String,
+    /// Whether its instances run etcd. Nodes that only run an API server don't.
+    pub runs_etcd: bool,
+    /// The availability zones that it launches instances in.
+    pub zones: Vec<String>,
+    /// How many instances it should have.
+    pub desired_capacity: i32,
+    /// The instances that it has.
+    pub instances: BTreeSet<InstanceId>,
+    /// The names of the processes that somebody has suspended, such as `Launch`.
+    pub suspended_processes: Vec<String>,
 }
 
 /// The etcd volumes and snapshots of one kops cluster.
@@ -172,6 +218,7 @@ pub fn has_etcd_tag(tags: &Tags) -> bool {
 }
 
 impl<'a> Cluster<'a> {
+    /// The newest snapshot of each member.
     pub fn latest_snapshots(&self) -> impl Iterator<Item = &'a Snapshot> {
         self.snapshots.values().map(|snapshots| snapshots[0])
     }

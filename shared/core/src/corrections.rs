@@ -1,53 +1,95 @@
 //! Wrong tags of etcd volumes, and the commands that correct them.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::cluster::{Attachment, Volume};
+use crate::command::{Command, Commands};
 use crate::ids::VolumeId;
 use crate::settings::Settings;
 use crate::tags::{
     CLUSTER, CLUSTER_OWNED, ETCD, Membership, NAME, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, owner,
     parse_members, volume_name,
 };
+use crate::text::shown;
 
-/// What is wrong with the tags of a volume, and what to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WrongTags {
-    /// Names the tags.
-    pub problem: String,
-    /// Has a command that corrects these tags and no others.
-    pub next_step: String,
+/// The wrong and missing tags by which masters and kops find a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WrongTags {
+    /// It is unclear which member the volume belongs to, for this reason.
+    Unclear(String),
+    /// It is clear what the tags should be.
+    Correctable {
+        /// The right values of the tags that are wrong or missing.
+        right: Tags,
+        /// The values that those tags have now.
+        actual: Tags,
+        /// The keys of the tags that must be deleted.
+        foreign: Vec<String>,
+    },
 }
 
-/// Finds the wrong and missing tags by which masters and kops find a volume. `None` if all are right.
-///
-/// `others` has the tags of the cluster's other etcd volumes. A tag that they lack isn't missing, because old versions of
-/// kops don't write all of them.
-pub fn wrong_tags(region: &str, volume: &Volume, others: Vec<&Tags>) -> Option<WrongTags> {
-    let (tags, id) = (&volume.tags, &volume.id);
-    let Some((right, foreign)) = corrections(tags, others) else {
-        return Some(WrongTags {
-            problem: Membership::of(tags)?.err()?,
-            next_step: format!(
-                "Correct the tags of {id}. Compare them with those of the other etcd volumes."
+impl WrongTags {
+    /// Finds the wrong tags of a volume. `None` if all are right.
+    ///
+    /// `others` has the tags of the cluster's other etcd volumes. A tag that they lack isn't missing, because old versions of
+    /// kops don't write all of them.
+    pub fn find(tags: &Tags, others: Vec<&Tags>) -> Option<Self> {
+        let Some((right, foreign)) = corrections(tags, others) else {
+            return Membership::of(tags)?.err().map(Self::Unclear);
+        };
+        let mut actual = tags.clone();
+        actual.retain(|key, _| right.contains_key(key));
+        let foreign = foreign.into_iter().map(str::to_owned).collect_vec();
+        (!right.is_empty() || !foreign.is_empty()).then_some(Self::Correctable {
+            right,
+            actual,
+            foreign,
+        })
+    }
+
+    /// Names the tags.
+    pub fn problem(&self) -> String {
+        let (right, actual, foreign) = match self {
+            Self::Unclear(reason) => return reason.clone(),
+            Self::Correctable {
+                right,
+                actual,
+                foreign,
+            } => (right, actual, foreign),
+        };
+        let wrong = right.iter().map(|(key, right)| match actual.get(key) {
+            Some(wrong) => format!(
+                "the tag {key} is \"{}\" instead of \"{}\"",
+                shown(wrong),
+                shown(right)
             ),
+            None => format!("the tag {key} is missing"),
         });
-    };
-    let wrong = right.iter().map(|(key, right)| match tags.get(key) {
-        Some(wrong) => format!("{key} is \"{wrong}\" instead of \"{right}\""),
-        None => format!("{key} is missing"),
-    });
-    let unwanted = foreign.iter().map(|key| format!("{key} must not be there"));
-    let problems: Vec<String> = wrong.chain(unwanted).collect();
-    let create = (!right.is_empty()).then(|| create_tags(region, id.as_str(), &right));
-    let delete = (!foreign.is_empty()).then(|| delete_tags(region, id, &foreign));
-    let commands: Vec<String> = create.into_iter().chain(delete).collect();
-    (!commands.is_empty()).then(|| WrongTags {
-        problem: format!("the tag {}", problems.join(", and the tag ")),
-        next_step: format!("Correct the volume's tags:\n{}", commands.join(" && ")),
-    })
+        let unwanted = foreign
+            .iter()
+            .map(|key| format!("the tag {} must not be there", shown(key)));
+        wrong.chain(unwanted).join(", and ")
+    }
+
+    /// What to do. Its command corrects these tags and no others.
+    pub fn next_step(&self, id: &VolumeId, commands: &Commands) -> String {
+        let Self::Correctable { right, foreign, .. } = self else {
+            return format!(
+                "Correct the tags of {id}. Compare them with those of the other etcd volumes."
+            );
+        };
+        let create = (!right.is_empty()).then(|| create_tags(commands, [id], right));
+        let delete = (!foreign.is_empty()).then(|| delete_tags(commands, id, foreign));
+        format!(
+            "Correct the volume's tags:\n{}",
+            create.into_iter().chain(delete).join(" && ")
+        )
+    }
 }
 
 /// The right values of tags that are wrong or missing, and the keys of tags that must be deleted.
@@ -91,45 +133,45 @@ fn corrections<'a>(tags: &'a Tags, mut others: Vec<&Tags>) -> Option<(Tags, Vec<
     Some((right, foreign.map(|(key, _)| key.as_str()).collect()))
 }
 
-/// The command that adds tags to a volume or snapshot.
-pub fn create_tags(region: &str, resource: &str, tags: &Tags) -> String {
-    let tags = tags.iter();
-    let tags = tags.map(|(key, value)| json!({"Key": key, "Value": value}));
-    tags_command("create-tags", region, resource, tags.collect())
+/// The command that adds tags to volumes or snapshots.
+pub fn create_tags(
+    commands: &Commands,
+    resources: impl IntoIterator<Item: Display>,
+    tags: &Tags,
+) -> Command {
+    let tags = tags
+        .iter()
+        .map(|(key, value)| json!({"Key": key, "Value": value}));
+    let create = commands
+        .aws("ec2 create-tags")
+        .list("--resources", resources);
+    create.option("--tags", Value::from_iter(tags))
 }
 
-/// The command that removes a volume from its etcd cluster: masters, kops and DLM don't find it any more.
-///
-/// The tags that name its cluster stay.
-pub fn remove_from_cluster(region: &str, volume: &Volume, settings: &Settings) -> String {
-    let keys = volume.tags.keys().map(String::as_str);
-    let keys = keys.filter(|key| *key == NAME || settings.is_service_tag(key));
-    delete_tags(region, &volume.id, &Vec::from_iter(keys))
+/// The command that deletes the tags with these keys from a volume.
+pub fn delete_tags(commands: &Commands, volume: &VolumeId, keys: &[String]) -> Command {
+    let tags = keys.iter().map(|key| json!({"Key": key}));
+    let delete = commands
+        .aws("ec2 delete-tags")
+        .option("--resources", volume);
+    delete.option("--tags", Value::from_iter(tags))
+}
+
+/// The keys of the tags by which masters, kops and DLM find a volume. The tags that name its cluster aren't among them.
+pub fn member_tag_keys(volume: &Volume, settings: &Settings) -> Vec<String> {
+    let keys = volume.tags.keys();
+    keys.filter(|key| *key == NAME || settings.is_service_tag(key))
+        .cloned()
+        .collect()
 }
 
 /// The command that keeps EC2 from deleting a volume together with its instance.
-pub fn keep_volume(region: &str, attachment: &Attachment) -> String {
+pub fn keep_volume(commands: &Commands, attachment: &Attachment) -> Command {
     let mapping = json!([{"DeviceName": attachment.device, "Ebs": {"DeleteOnTermination": false}}]);
-    format!(
-        "aws ec2 modify-instance-attribute --region {region} --instance-id {} --block-device-mappings {}",
-        attachment.instance,
-        shell_quoted(&mapping.to_string())
-    )
-}
-
-fn delete_tags(region: &str, volume: &VolumeId, keys: &[&str]) -> String {
-    let tags = keys.iter().map(|key| json!({"Key": key}));
-    tags_command("delete-tags", region, volume.as_str(), tags.collect())
-}
-
-fn tags_command(command: &str, region: &str, resource: &str, tags: Value) -> String {
-    let tags = shell_quoted(&tags.to_string());
-    format!("aws ec2 {command} --region {region} --resources {resource} --tags {tags}")
-}
-
-/// An argument of a shell command. Tags, and the names in them, may have any text.
-pub(crate) fn shell_quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let modify = commands.aws("ec2 modify-instance-attribute");
+    modify
+        .option("--instance-id", &attachment.instance)
+        .option("--block-device-mappings", mapping)
 }
 
 #[cfg(test)]

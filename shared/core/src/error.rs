@@ -2,10 +2,10 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use thiserror::Error;
 
-use crate::ids::ClusterName;
-use crate::tags::CLUSTER;
+use crate::text::shown;
 
 /// An error of a function.
 ///
@@ -17,10 +17,9 @@ pub struct Error {
     pub kind: ErrorKind,
     /// Lambda returns it as `errorMessage`.
     pub message: String,
-    /// Whether the same may succeed later, for example after throttling.
-    pub is_transient: bool,
 }
 
+/// The kinds of errors. docs/reference.md lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum ErrorKind {
     /// The event has an unknown field, or a value that isn't accepted.
@@ -29,6 +28,7 @@ pub enum ErrorKind {
     InvalidSetting,
     /// The account has no etcd volume or snapshot of that cluster in this Region.
     ClusterNotFound,
+    /// The cluster has no good backup.
     NoBackup,
     /// The newest backup belongs to another Kubernetes cluster than earlier ones.
     BackupDoubtful,
@@ -46,7 +46,7 @@ pub enum ErrorKind {
     StateStoreUnsafe,
     /// The cluster has changed since the plan was made.
     PlanOutdated,
-    /// Another restore of the cluster is unfinished.
+    /// The restore has touched the cluster, so it can't be cancelled.
     RestoreInProgress,
     /// There is no record of that restore.
     RestoreNotFound,
@@ -54,6 +54,7 @@ pub enum ErrorKind {
     VolumeFailed,
     /// No backup has that namespace.
     NamespaceNotFound,
+    /// The answer would exceed the limit of Lambda.
     AnswerTooLarge,
     /// AWS refused a call, or could not be reached.
     AwsError,
@@ -68,68 +69,36 @@ macro_rules! bail {
 }
 
 impl Error {
-    /// An error that stays until a person does something.
+    /// An error of this kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            message: message.into(),
-            is_transient: false,
-        }
-    }
-
-    /// Adds lines that say what to do, unless the error may end by itself.
-    pub fn with_advice(mut self, advice: &str) -> Self {
-        if !self.is_transient {
-            self.message += &format!("\n{advice}");
-        }
-        self
+        let message = message.into();
+        Self { kind, message }
     }
 
     /// The name that Lambda returns as `errorType`.
     pub fn name(&self) -> &'static str {
         self.kind.into()
     }
-
-    /// There is no trace of that cluster.
-    pub fn cluster_not_found(cluster: &ClusterName) -> Self {
-        let message = format!(
-            "There is no etcd volume and no backup of {cluster} in this account and Region. To list the clusters that \
-             exist:\ninvoke audit '{{}}'\n{}",
-            other_places(cluster)
-        );
-        Self::new(ErrorKind::ClusterNotFound, message)
-    }
-}
-
-/// What to try if there is no good backup. It ends with a command.
-pub fn other_places(cluster: &ClusterName) -> String {
-    format!(
-        "Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a volume \
-         of the etcd cluster main will do. Copy it to this Region and account, and set the shell variable SNAPSHOT to its id. Then tag it, and plan its restore:\n\
-         aws ec2 create-tags --resources $SNAPSHOT --tags Key={CLUSTER},Value={cluster} && \
-         invoke restore '{{\"cluster\":\"{cluster}\",\"action\":\"plan\",\"backup\":\"'$SNAPSHOT'\"}}'"
-    )
 }
 
 impl From<AwsError> for Error {
     fn from(error: AwsError) -> Self {
-        Self {
-            is_transient: error.is_transient,
-            ..Self::new(ErrorKind::AwsError, error.to_string())
-        }
+        Self::new(ErrorKind::AwsError, error.to_string())
     }
 }
 
 /// A call to AWS that failed.
-#[derive(Clone, Debug, Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 #[error(
-    "{operation} failed: {message}{}{}",
+    "{operation} failed: {}{}{}{}",
+    shown(message),
     code.as_deref().map(|code| format!(" ({code})")).unwrap_or_default(),
-    request_id.as_deref().map(|id| format!(", request ID {id}")).unwrap_or_default()
+    request_id.as_deref().map(|id| format!(", request ID {id}")).unwrap_or_default(),
+    advice.as_deref().map(|advice| format!("\n{advice}")).unwrap_or_default()
 )]
 pub struct AwsError {
     /// The IAM action's name, for example `ec2:CreateVolume`.
-    pub operation: &'static str,
+    pub operation: SmolStr,
     /// The error code of AWS. `None` if there was no answer.
     pub code: Option<String>,
     /// The message of AWS, or the network error.
@@ -138,9 +107,40 @@ pub struct AwsError {
     pub request_id: Option<String>,
     /// Whether the same call may succeed later, for example after throttling, a timeout or a server error.
     pub is_transient: bool,
+    /// What to do, if that is known. Unlike the message, this is no text from outside.
+    pub advice: Option<Box<str>>,
 }
 
 impl AwsError {
+    /// The error for an answer that can't be used, however often the call is repeated.
+    pub fn lasting(operation: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            operation: operation.into(),
+            code: None,
+            message: message.into(),
+            request_id: None,
+            is_transient: false,
+            advice: None,
+        }
+    }
+
+    /// The error for an answer that didn't arrive or is damaged.
+    pub fn transient(operation: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            is_transient: true,
+            ..Self::lasting(operation, message)
+        }
+    }
+
+    /// Adds lines that say what to do.
+    pub fn with_advice(self, advice: impl Into<Box<str>>) -> Self {
+        Self {
+            advice: Some(advice.into()),
+            ..self
+        }
+    }
+
+    /// Whether AWS has answered with this error code.
     pub fn is(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)
     }
@@ -158,6 +158,7 @@ pub fn read_event<Event: DeserializeOwned>(event: &serde_json::Value) -> Result<
     // A script that failed to find a value may send null. To take that for a field left out could restore a cluster.
     let mut fields = event.as_object().into_iter().flatten();
     if let Some((field, _)) = fields.find(|(_, value)| value.is_null()) {
+        let field = shown(field);
         bail!(
             InvalidEvent,
             "{field}: expected a value, not null. You can leave the field out"
@@ -165,13 +166,17 @@ pub fn read_event<Event: DeserializeOwned>(event: &serde_json::Value) -> Result<
     }
     serde_path_to_error::deserialize(event).or_else(|error| {
         match error.path().to_string().as_str() {
-            "." => bail!(InvalidEvent, "{}", error.inner()),
+            "." => bail!(InvalidEvent, "{}", shown(&error.inner().to_string())),
             // The parser's own message doesn't show the expected format.
             field @ ("at" | "now") => bail!(
                 InvalidEvent,
                 "{field}: expected a time like 2026-11-22T06:04:11Z"
             ),
-            field => bail!(InvalidEvent, "{field}: {}", error.inner()),
+            field => bail!(
+                InvalidEvent,
+                "{}",
+                shown(&format!("{field}: {}", error.inner()))
+            ),
         }
     })
 }
@@ -203,11 +208,12 @@ mod tests {
     #[test]
     fn an_aws_error_has_the_request_id() {
         let error = Error::from(AwsError {
-            operation: "ec2:CreateVolume",
+            operation: "ec2:CreateVolume".into(),
             code: Some("UnauthorizedOperation".to_owned()),
             message: "You are not authorized to perform this operation.".to_owned(),
             request_id: Some("4f9c".to_owned()),
             is_transient: false,
+            advice: None,
         });
         assert_eq!(error.name(), "AwsError");
         insta::assert_snapshot!(error, @"ec2:CreateVolume failed: You are not authorized to perform this operation. (UnauthorizedOperation), request ID 4f9c");

@@ -3,7 +3,9 @@
 //! They store short texts without an allocation, because an account may have a hundred thousand snapshots.
 
 use std::fmt;
+use std::str::FromStr;
 
+use jiff::Timestamp;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
@@ -19,6 +21,7 @@ macro_rules! string_id {
         pub struct $name($(#[$read])? SmolStr);
 
         impl $name {
+            /// The name or id as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -55,27 +58,124 @@ string_id!(
     SnapshotId
 );
 string_id!(
-    /// A backup's id: that of a snapshot, or `2026-11-22T06:15:02Z-000042` for a backup of kops.
-    BackupId
-);
-string_id!(
     /// An EC2 instance's id, `i-…`.
     InstanceId
 );
 string_id!(
     /// A restore's id, `r-` and twelve hexadecimal digits.
-    RestoreId
+    RestoreId, #[serde(deserialize_with = "read_restore_id")]
 );
 
+/// Whether kops would accept the name of a cluster, an etcd cluster or a member, because it can be part of a DNS name.
+///
+/// Such a name is safe in an EC2 filter and in a message. Tags with other names count as malformed.
+pub fn is_valid_name(name: &str) -> bool {
+    let is_inner = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+    (1..=253).contains(&name.len())
+        && name.chars().all(is_inner)
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.ends_with(|c: char| c.is_ascii_alphanumeric())
+}
+
 impl ClusterName {
-    /// Whether kops would accept the name. Such a name is safe in an EC2 filter and in a shell command.
+    /// Whether kops would accept the name.
     pub fn is_valid(&self) -> bool {
-        let is_inner = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
-        let name = self.as_str();
-        (1..=253).contains(&name.len())
-            && name.chars().all(is_inner)
-            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && name.ends_with(|c: char| c.is_ascii_alphanumeric())
+        is_valid_name(self.as_str())
+    }
+}
+
+impl EtcdClusterName {
+    /// Whether this is [`MAIN`].
+    pub fn is_main(&self) -> bool {
+        self.as_str() == MAIN
+    }
+}
+
+impl RestoreId {
+    /// A new, random id.
+    pub fn random() -> Self {
+        format!("r-{}", &uuid::Uuid::new_v4().simple().to_string()[..12]).into()
+    }
+
+    /// Whether it has the form of an id.
+    pub fn is_valid(&self) -> bool {
+        is_id("r-", self.as_str())
+    }
+}
+
+fn is_id(prefix: &str, text: &str) -> bool {
+    let digits = text.strip_prefix(prefix).unwrap_or_default();
+    (1..=32).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_alphanumeric())
+}
+
+fn read_restore_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SmolStr, D::Error> {
+    let id = RestoreId(SmolStr::deserialize(deserializer)?);
+    let message = "expected the id of a plan or a restore, for example r-1f2e3d4c5b6a";
+    id.is_valid()
+        .then_some(id.0)
+        .ok_or(D::Error::custom(message))
+}
+
+/// What a person can name as a backup.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum BackupId {
+    /// A snapshot of a member's volume.
+    Snapshot(SnapshotId),
+    /// A backup of kops, by the name of its folder: `2026-11-22T06:15:02Z-000042`.
+    Kops(SmolStr),
+    /// The snapshots that this restore has taken of the volumes that it replaced.
+    Restore(RestoreId),
+}
+
+/// The time in the name of a backup of kops. `None` if it isn't such a name.
+pub fn time_of_kops_backup(name: &str) -> Option<Timestamp> {
+    let (time, number) = name.rsplit_once('-')?;
+    let is_plain = |c: char| c.is_ascii_digit() || "TZ:+-.".contains(c);
+    (name.len() <= 64 && name.chars().all(is_plain) && !number.is_empty())
+        .then(|| time.parse().ok())?
+}
+
+impl FromStr for BackupId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if is_id("snap-", text) {
+            Ok(Self::Snapshot(text.into()))
+        } else if is_id("r-", text) {
+            Ok(Self::Restore(text.into()))
+        } else if time_of_kops_backup(text).is_some() {
+            Ok(Self::Kops(text.into()))
+        } else {
+            Err(
+                "expected the id of a backup or of a restore, like snap-0123456789abcdef0, 2026-11-22T06:15:02Z-000042 or \
+                 r-1f2e3d4c5b6a",
+            )
+        }
+    }
+}
+
+impl TryFrom<String> for BackupId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl From<BackupId> for String {
+    fn from(id: BackupId) -> Self {
+        id.to_string()
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Snapshot(id) => id.fmt(f),
+            Self::Kops(name) => f.pad(name),
+            Self::Restore(id) => id.fmt(f),
+        }
     }
 }
 
@@ -92,6 +192,7 @@ fn read_cluster_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SmolS
 /// A member of one of the cluster's etcd clusters. Written `main/a`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberKey {
+    /// The etcd cluster that it is a member of.
     pub etcd_cluster: EtcdClusterName,
     /// The member's name: usually a letter (`a`), or a zone in old clusters (`eu-central-1a`).
     pub member: SmolStr,
@@ -106,8 +207,14 @@ impl MemberKey {
         }
     }
 
+    /// Whether it is a member of [`MAIN`].
     pub fn is_main(&self) -> bool {
-        self.etcd_cluster.as_str() == MAIN
+        self.etcd_cluster.is_main()
+    }
+
+    /// Whether kops would accept both names.
+    pub fn is_valid(&self) -> bool {
+        is_valid_name(self.etcd_cluster.as_str()) && is_valid_name(&self.member)
     }
 }
 

@@ -40,6 +40,7 @@ pub struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
+    /// The time between two runs.
     pub fn interval(&self) -> SignedDuration {
         SignedDuration::from_hours(self.interval_hours.into())
     }

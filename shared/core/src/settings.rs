@@ -1,18 +1,24 @@
 //! The functions' settings, read from environment variables.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use jiff::SignedDuration;
+use serde::{Deserialize, Serialize};
 
 use crate::bail;
 use crate::error::Error;
 use crate::schedule::{INTERVALS_HOURS, SnapshotSchedule, read_time};
 use crate::tags::{self, Tags};
+use crate::text::shown;
 
+/// The description by which converge finds the DLM policy.
 pub const DLM_POLICY_DESCRIPTION: &str = "etcd data lifecycle policy";
 /// The name of the DLM policy's main schedule.
 pub const SCHEDULE_NAME: &str = "Daily 2 week etcd snapshots";
+/// The name of its hourly schedule.
 pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
 
 /// The settings of all functions.
@@ -32,18 +38,67 @@ pub struct Settings {
     pub permissions_boundary: Option<String>,
     /// `ALERT_TOPIC_ARN`: the SNS topic for alerts.
     pub alert_topic_arn: Option<String>,
-    /// `RESTORES_TABLE`: the DynamoDB table with the records of restores.
-    pub restores_table: Option<String>,
+    /// `RESTORES_TABLE`: where the records of restores are.
+    pub records: Option<RecordsPlace>,
+    /// `DRILL_INTERVAL_DAYS`: the days between two drills of a cluster. With 0, none begins by itself.
+    pub drill_interval_days: i32,
     /// `STATE_STORE`: where kops keeps the clusters' configuration, and etcd-manager its control files.
-    pub state_stores: Vec<StateStore>,
+    pub state_stores: Vec<S3Folder>,
+}
+
+/// Where the records of restores are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecordsPlace {
+    /// The stack's DynamoDB table with this name.
+    Table(String),
+    /// A file on the computer of a person, if the command runs without a stack.
+    File(PathBuf),
 }
 
 /// A folder in S3.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StateStore {
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct S3Folder {
+    /// The name of the bucket.
     pub bucket: String,
     /// The path in the bucket. It is empty or ends with `/`.
     pub prefix: String,
+}
+
+impl S3Folder {
+    /// Parses `s3://bucket/prefix`.
+    pub fn parse(url: &str) -> Option<Self> {
+        let path = url
+            .trim()
+            .strip_prefix("s3://")
+            .filter(|path| path.len() <= 1024)?;
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        let prefix = match prefix.trim_end_matches('/') {
+            "" => String::new(),
+            prefix => format!("{prefix}/"),
+        };
+        let bucket = is_name(bucket, 3..=255, "_.-").then(|| bucket.to_owned())?;
+        Some(Self { bucket, prefix })
+    }
+
+    /// A folder in this one.
+    pub fn join(&self, path: &str) -> Self {
+        Self {
+            bucket: self.bucket.clone(),
+            prefix: format!("{}{path}/", self.prefix),
+        }
+    }
+
+    /// `s3://bucket/prefix`, without a slash at the end.
+    pub fn url(&self) -> String {
+        let url = format!("s3://{}/{}", self.bucket, self.prefix);
+        url.trim_end_matches('/').to_owned()
+    }
+}
+
+impl fmt::Display for S3Folder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&shown(&self.url()))
+    }
 }
 
 impl Settings {
@@ -109,21 +164,28 @@ impl Settings {
                 let parts: Vec<&str> = text.split(':').collect();
                 matches!(parts[..], ["arn", _, "sns", _, _, name] if !name.is_empty())
             })?,
-            restores_table: read.optional("RESTORES_TABLE", "the name of a DynamoDB table", |text| {
+            records: read.optional("RESTORES_TABLE", "the name of a DynamoDB table", |text| {
                 is_name(text, 3..=255, "_.-")
-            })?,
+            })?.map(RecordsPlace::Table),
+            drill_interval_days: read.count("DRILL_INTERVAL_DAYS", "0", 0..=365)?,
             state_stores: read.value(
                 "STATE_STORE",
                 "",
                 "kops's state store, for example s3://my-kops-state. Separate several by commas",
                 |text| match text {
                     "" => Some(Vec::new()),
-                    text => text.split(',').map(state_store).collect(),
+                    text => text.split(',').map(S3Folder::parse).collect(),
                 },
             )?,
         })
     }
 
+    /// Whether the code runs in the command, with the permissions of a person, and not in a Lambda function.
+    pub fn is_local(&self) -> bool {
+        matches!(self.records, Some(RecordsPlace::File(_)))
+    }
+
+    /// The main schedule, and the hourly one if there is one.
     pub fn schedules(&self) -> impl Iterator<Item = &SnapshotSchedule> {
         [&self.daily].into_iter().chain(&self.hourly)
     }
@@ -199,18 +261,6 @@ impl Reader<'_> {
 fn whole_number(text: &str) -> Option<i32> {
     let is_number = text.bytes().all(|b| b.is_ascii_digit());
     is_number.then(|| text.parse().ok())?
-}
-
-/// Parses `s3://bucket/prefix`.
-fn state_store(text: &str) -> Option<StateStore> {
-    let path = text.trim().strip_prefix("s3://")?;
-    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    let prefix = match prefix.trim_end_matches('/') {
-        "" => String::new(),
-        prefix => format!("{prefix}/"),
-    };
-    let bucket = is_name(bucket, 3..=255, "_.-").then(|| bucket.to_owned())?;
-    Some(StateStore { bucket, prefix })
 }
 
 /// Parses `key=value,…`, in which `\,` stands for a comma in a value. The limits are those of EC2 and DLM.

@@ -1,457 +1,274 @@
-//! The files in kops's state store whose loss makes etcd-manager replace a running etcd by an empty one.
-//!
-//! Sources: etcd-manager `pkg/commands/vfs.go`, `pkg/backup/vfs.go` and `pkg/controller/controller.go`.
+//! What kops's state store has of a cluster: its spec, its private keys, and the folders of its etcd clusters.
 
-use std::collections::{BTreeMap, BTreeSet};
+use jiff::Timestamp;
+use serde::Deserialize;
 
-use jiff::{SignedDuration, Timestamp};
+use crate::error::AwsError;
+use crate::folder::{Folder, Risk};
+use crate::ids::{EtcdClusterName, MemberKey, is_valid_name};
+use crate::problem::Problem;
+use crate::settings::S3Folder;
+use crate::warning::Warning;
 
-use crate::corrections::shell_quoted;
-use crate::ids::{ClusterName, EtcdClusterName, MAIN};
-use crate::schedule::utc;
-
-/// etcd-manager writes this file after it has created an etcd cluster. Without it, the etcd cluster counts as new.
-pub const CREATED: &str = "control/etcd-cluster-created";
-/// kops writes this file. It has the number of members and the version of etcd.
-pub const SPEC: &str = "control/etcd-cluster-spec";
-/// The end of the path of the file that etcd-manager writes when a backup is complete.
-const BACKUP: &str = "/_etcd_backup.meta";
-/// The end of the path of a command.
-const COMMAND: &str = "/_command.json";
-/// etcd-manager makes a backup every 15 minutes, unless this is configured otherwise.
-const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
-
-/// The folder of an etcd cluster in the state store.
-#[derive(Clone, Debug)]
-pub struct Folder {
-    pub cluster: ClusterName,
-    /// `main`, `events` or another etcd cluster.
-    pub etcd_cluster: EtcdClusterName,
-    pub region: String,
-    pub bucket: String,
-    /// `k8s.mycompany.tld/backups/etcd/main`
-    pub path: String,
-    /// The paths of the files in it.
-    pub files: BTreeSet<String>,
-    /// When etcd-manager created the etcd cluster: the time of [`CREATED`].
-    pub created: Option<Timestamp>,
-    /// S3's header `x-amz-expiration` for the files that a lifecycle rule will delete.
-    pub expirations: BTreeMap<&'static str, String>,
+/// The files of a cluster in the state stores of the settings. The default is that of a cluster without a state store.
+#[derive(Clone, Debug, Default)]
+pub struct StateStore {
+    /// The state stores that were searched.
+    pub searched: Vec<S3Folder>,
+    /// Those that have files of the cluster. There should be exactly one.
+    pub found_in: Vec<S3Folder>,
+    /// kops's spec. Old versions of kops don't write it.
+    pub spec: Option<Spec>,
+    /// The folders of the etcd clusters. A folder may be empty.
+    pub folders: Vec<Folder>,
+    /// The folder of the private keys, if it has none that masters can read.
+    pub missing_private_keys: Option<S3Folder>,
+    /// The parts that could not be read.
+    pub warnings: Vec<Warning>,
+    /// Why nothing is known.
+    pub failure: Option<AwsError>,
 }
 
-/// A reason why an etcd cluster may lose its data, or has no new backups in the state store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    pub message: String,
-    /// What to do. Commands are on lines of their own.
-    pub next_step: String,
-    pub risk: Risk,
-}
-
-/// The risk that etcd-manager empties or overwrites an etcd cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Risk {
-    /// There are only no new backups.
-    None,
-    /// It happens if another file is lost.
-    Possible,
-    /// It can happen at any time, also after a restore.
-    AnyTime,
-}
-
-impl Folder {
-    /// Whether it has any files.
-    pub fn exists(&self) -> bool {
-        !self.files.is_empty()
+impl StateStore {
+    /// The folder of an etcd cluster.
+    pub fn folder(&self, name: &EtcdClusterName) -> Option<&Folder> {
+        self.folders
+            .iter()
+            .find(|folder| folder.etcd_cluster == *name)
     }
 
-    pub fn is_main(&self) -> bool {
-        self.etcd_cluster.as_str() == MAIN
-    }
-
-    /// The complete backups: when they were taken, and their names. The newest is last.
-    pub fn backups(&self) -> impl DoubleEndedIterator<Item = (Timestamp, &str)> {
-        self.files.iter().filter_map(|file| {
-            let name = file.strip_suffix(BACKUP)?;
-            let (time, _number) = name.rsplit_once('-')?;
-            Some((time.parse().ok()?, name))
-        })
-    }
-
-    /// The time and the name of the newest backup. A name is `2026-11-22T06:00:12Z-000042`.
-    pub fn newest_backup(&self) -> Option<(Timestamp, &str)> {
-        self.backups().next_back()
-    }
-
-    /// Finds out what is wrong. The problem that must be solved first comes first.
+    /// Checks that new masters can boot, and that the backups are those of this cluster.
     ///
-    /// kops writes [`SPEC`] for all etcd clusters at once. So `may_run_kops` must only be true if all of them have [`CREATED`].
-    pub fn problems(&self, may_run_kops: bool, now: Timestamp) -> Vec<Problem> {
-        let problems = [
-            self.command_waits(),
-            self.file_missing(may_run_kops),
-            self.file_expires(),
-            self.backup_overdue(now),
-        ];
-        problems.into_iter().flatten().collect()
-    }
-
-    fn command_waits(&self) -> Option<Problem> {
-        let deletions = self.deletions();
-        if deletions.is_empty() {
-            return None;
+    /// # Errors
+    ///
+    /// If the bucket, the cluster's folder or its private keys are gone, or if several state stores have such a folder.
+    pub fn check_boot(&self) -> Result<(), Problem> {
+        match (
+            &self.failure,
+            self.found_in.len(),
+            &self.missing_private_keys,
+        ) {
+            (Some(error), ..) if error.is("NoSuchBucket") => Err(Problem::NoBucket(error.clone())),
+            (None, 0, _) if !self.searched.is_empty() => {
+                Err(Problem::StateStoreEmpty(self.searched.clone()))
+            }
+            (_, 2.., _) => Err(Problem::SeveralStateStores(self.found_in.clone())),
+            (.., Some(folder)) => Err(Problem::NoPrivateKeys(folder.clone())),
+            _ => Ok(()),
         }
-        let message = format!(
-            "A command to restore a backup waits in the state store for {}. etcd-manager carries it out when its leader \
-             restarts, and overwrites newer data.",
-            self.name()
-        );
-        let next_step = format!(
-            "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:\n{}",
-            self.script(deletions)
-        );
-        Some(Problem {
-            message,
-            next_step,
-            risk: Risk::AnyTime,
-        })
     }
 
-    fn file_missing(&self, may_run_kops: bool) -> Option<Problem> {
-        let (name, url, repair) = (self.name(), self.url(), self.repair(may_run_kops));
-        let (has_created, has_spec) = (self.files.contains(CREATED), self.files.contains(SPEC));
-        let is_empty = !has_created && !has_spec && self.newest_backup().is_none();
-        let (message, next_step) = match (has_created, has_spec) {
-            (true, true) => return None,
-            (false, true) => (
-                format!(
-                    "The file etcd-cluster-created of {name} is missing in the state store. Without it, etcd-manager \
-                     replaces a running etcd by an empty one within seconds."
-                ),
-                format!(
-                    "Write the file at once:\n{}\nThen check whether your data is still there. If it isn't, restore a backup from \
-                     before the loss:\nkubectl get namespaces",
-                    self.script(vec![WRITE_CREATED.to_owned()])
-                ),
-            ),
-            (true, false) => (
-                format!(
-                    "The file etcd-cluster-spec of {name} is missing in the state store. Without it, etcd-manager makes no \
-                     backups after its leader has restarted."
-                ),
-                format!(
-                    "Write both files again, because the other one is probably as old. {repair}"
-                ),
-            ),
-            (false, false) if is_empty => (
-                format!(
-                    "The state store has no files of {name}: {url} is empty. Either they have expired, or kops keeps them \
-                     elsewhere."
-                ),
-                format!(
-                    "Find out where kops keeps them:\nkops get cluster {} --full -o yaml | grep backupStore\nIf that isn't \
-                     {url}, correct the stack's parameter StateStore. Otherwise write them again. {repair}",
-                    self.cluster
-                ),
-            ),
-            (false, false) => (
-                format!(
-                    "The files etcd-cluster-created and etcd-cluster-spec of {name} are missing in the state store. The \
-                     next kops update cluster, kops reconcile cluster or terraform apply empties this etcd."
-                ),
-                format!("Write both files again. {repair}"),
-            ),
-        };
-        // Without any file, the masters may use another state store.
-        let risk = if has_created || is_empty {
-            Risk::Possible
-        } else {
-            Risk::AnyTime
-        };
-        Some(Problem {
-            message,
-            next_step,
-            risk,
-        })
-    }
-
-    /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
-    fn repair(&self, may_run_kops: bool) -> String {
-        let mut steps = self.deletions();
-        steps.extend([
-            WRITE_CREATED.to_owned(),
-            "sleep 60".to_owned(),
-            "aws s3 ls $E/control/etcd-cluster-created".to_owned(),
-        ]);
-        let and_then = if let Some((_, newest)) = self.newest_backup() {
-            steps.push(format!(
-                "SPEC=$(aws s3 cp $E/{newest}{BACKUP} - | jq -ce .clusterSpec)"
-            ));
-            steps.push("echo \"$SPEC\" | aws s3 cp - $E/control/etcd-cluster-spec".to_owned());
-            String::new()
-        } else if may_run_kops {
-            let cluster = &self.cluster;
-            format!("Then let kops write etcd-cluster-spec:\nkops update cluster {cluster} --yes\n")
-        } else {
-            "Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:\ninvoke audit '{}'\n".to_owned()
-        };
-        format!(
-            "Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have \
-             succeeded. They take a minute.\n{}\n{and_then}etcd-manager makes backups again after all masters have been \
-             replaced, one at a time or by a restore.",
-            self.script(steps)
-        )
-    }
-
-    fn file_expires(&self) -> Option<Problem> {
-        if self.expirations.is_empty() {
-            return None;
+    /// Checks that a restore is safe: new masters can boot, and etcd-manager won't empty or overwrite these etcd clusters.
+    ///
+    /// # Errors
+    ///
+    /// The first problem that prevents a restore. The others are returned as warnings.
+    pub fn check(
+        &self,
+        is_restored: impl Fn(&EtcdClusterName) -> bool,
+        now: Timestamp,
+    ) -> Result<Vec<Warning>, Problem> {
+        self.check_boot()?;
+        let mut warnings = Vec::from_iter(self.failure.clone().map(Warning::StateStoreUnread));
+        warnings.extend(self.warnings.iter().cloned());
+        let folders = self
+            .folders
+            .iter()
+            .filter(|folder| is_restored(&folder.etcd_cluster));
+        // One warning is enough if all folders are empty.
+        for folder in folders.filter(|folder| folder.exists() || folder.etcd_cluster.is_main()) {
+            for problem in folder.problems(false, now) {
+                if problem.risk() == Risk::AnyTime {
+                    return Err(Problem::Folder(problem.into()));
+                }
+                warnings.push(Warning::Folder(problem));
+            }
         }
-        let files = self.expirations.iter();
-        let files = files.map(|(file, header)| format!("\n  {file}: {header}"));
-        let bucket = &self.bucket;
-        let message = format!(
-            "A lifecycle rule of the bucket {bucket} will delete files of {}. Without them, etcd-manager replaces a running \
-             etcd by an empty one.{}",
-            self.name(),
-            files.collect::<String>()
-        );
-        let next_step = format!(
-            "Remove the rule, or limit it to another prefix. This shows the rules:\naws s3api \
-             get-bucket-lifecycle-configuration --bucket {bucket}"
-        );
-        Some(Problem {
-            message,
-            next_step,
-            risk: Risk::Possible,
-        })
-    }
-
-    /// A missing control file explains missing backups.
-    fn backup_overdue(&self, now: Timestamp) -> Option<Problem> {
-        let newest = self.newest_backup().map(|(time, _)| time);
-        if newest.is_some_and(|newest| now.duration_since(newest) <= BACKUP_AGE_MAX)
-            || self.file_missing(false).is_some()
-        {
-            return None;
-        }
-        let newest = newest.map_or("There is none".to_owned(), |newest| {
-            format!("The newest is from {}", utc(newest))
-        });
-        let message = format!(
-            "etcd-manager has made no backup of {} for over a day. {newest}. It should make one every 15 minutes.",
-            self.name()
-        );
-        let next_step = format!(
-            "Look for the reason in the log of etcd-manager:\nkubectl --namespace kube-system logs --tail -1 --selector \
-             k8s-app=etcd-manager-{} | grep backup",
-            self.etcd_cluster
-        );
-        Some(Problem {
-            message,
-            next_step,
-            risk: Risk::None,
-        })
-    }
-
-    /// Deletes the commands that etcd-manager hasn't carried out yet. Only `etcd-manager-ctl restore-backup` writes any.
-    fn deletions(&self) -> Vec<String> {
-        let commands = self.files.iter().filter(|file| file.ends_with(COMMAND));
-        commands
-            .map(|command| format!("aws s3 rm $E/{command}"))
-            .collect()
-    }
-
-    /// A shell script in which each step only runs if the one before has succeeded.
-    fn script(&self, steps: Vec<String>) -> String {
-        format!("E={}\n{}", shell_quoted(&self.url()), steps.join(" &&\n  "))
-    }
-
-    fn url(&self) -> String {
-        format!("s3://{}/{}", self.bucket, self.path)
-    }
-
-    /// `main of k8s.mycompany.tld`
-    fn name(&self) -> String {
-        format!("{} of {}", self.etcd_cluster, self.cluster)
+        Ok(warnings)
     }
 }
 
-/// `date +%N` doesn't exist on macOS.
-const WRITE_CREATED: &str =
-    r#"echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created"#;
+/// The parts of kops's `cluster-completed.spec` that are about etcd. Source: kops, `pkg/apis/kops/v1alpha2/cluster.go`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Spec {
+    /// For example `1.34.3`. It may also be a URL.
+    pub kubernetes_version: Option<String>,
+    /// All etcd clusters.
+    pub etcd_clusters: Vec<EtcdClusterSpec>,
+}
+
+/// An etcd cluster in kops's spec.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EtcdClusterSpec {
+    /// For example `main`.
+    pub name: EtcdClusterName,
+    /// The version of etcd.
+    pub version: Option<String>,
+    /// Its members.
+    pub etcd_members: Vec<MemberSpec>,
+    backups: Option<BackupsSpec>,
+    manager: Option<ManagerSpec>,
+}
+
+/// A member of an etcd cluster in kops's spec.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MemberSpec {
+    /// For example `a`.
+    pub name: String,
+    /// The instance group of its master.
+    pub instance_group: Option<String>,
+    /// Whether its volume is encrypted.
+    pub encrypted_volume: bool,
+    /// The id, ARN or alias of the KMS key.
+    #[serde(alias = "kmsKeyID")]
+    pub kms_key_id: Option<String>,
+    /// In GiB.
+    pub volume_size: Option<i32>,
+    /// For example `gp3`.
+    pub volume_type: Option<String>,
+    /// I/O operations per second.
+    #[serde(alias = "volumeIOPS")]
+    pub volume_iops: Option<i32>,
+    /// In MiB/s.
+    pub volume_throughput: Option<i32>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct BackupsSpec {
+    backup_store: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct ManagerSpec {
+    env: Vec<Variable>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Variable {
+    name: String,
+    value: String,
+}
+
+impl Spec {
+    /// Reads the file. There is no error message, because it would quote the file, and other parts of it have secrets.
+    pub fn parse(yaml: &str) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct File {
+            spec: Spec,
+        }
+        let File { spec } = serde_saphyr::from_str(yaml).ok()?;
+        let is_valid = |etcd: &EtcdClusterSpec| {
+            let mut members = etcd.etcd_members.iter();
+            is_valid_name(etcd.name.as_str())
+                && members.len() <= 15
+                && members.all(|member| is_valid_name(&member.name))
+        };
+        let all = &spec.etcd_clusters;
+        (spec.main().is_some() && all.len() <= 8 && all.iter().all(is_valid)).then_some(spec)
+    }
+
+    /// An etcd cluster by its name.
+    pub fn etcd_cluster(&self, name: &EtcdClusterName) -> Option<&EtcdClusterSpec> {
+        self.etcd_clusters.iter().find(|etcd| etcd.name == *name)
+    }
+
+    /// The etcd cluster `main`.
+    pub fn main(&self) -> Option<&EtcdClusterSpec> {
+        self.etcd_clusters.iter().find(|etcd| etcd.name.is_main())
+    }
+
+    /// A member by its key.
+    pub fn member(&self, key: &MemberKey) -> Option<&MemberSpec> {
+        let mut members = self.etcd_cluster(&key.etcd_cluster)?.etcd_members.iter();
+        members.find(|member| member.name == key.member)
+    }
+}
+
+impl EtcdClusterSpec {
+    /// The URL of the folder with its backups and control files.
+    pub fn backup_store(&self) -> Option<&str> {
+        self.backups.as_ref()?.backup_store.as_deref()
+    }
+
+    /// The size of the database at which etcd refuses changes, if it isn't the default.
+    pub fn quota_bytes(&self) -> Option<u64> {
+        let mut variables = self.manager.as_ref()?.env.iter();
+        let quota = variables.rfind(|variable| variable.name == "ETCD_QUOTA_BACKEND_BYTES")?;
+        quota.value.parse().ok().filter(|bytes| *bytes > 0)
+    }
+}
+
+/// A version such as `1.34.3` or `3.6.0-rc.1`, without a `v` before it. `None` if a text from outside isn't one.
+pub fn version(text: &str) -> Option<String> {
+    // kops also accepts the URL of a release as the version of Kubernetes.
+    let version = text
+        .trim_end_matches('/')
+        .rsplit('/')
+        .next()?
+        .trim_start_matches('v');
+    let is_plain = version
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || ".-+".contains(c));
+    (is_plain && version.len() <= 64 && minor_version(version).is_some())
+        .then(|| version.to_owned())
+}
+
+/// The first two numbers of a version.
+pub fn minor_version(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NOW: &str = "2026-11-22T07:30:00Z";
+    const SPEC: &str = "
+kind: Cluster
+spec:
+  kubernetesVersion: 1.34.3
+  other: {token: secret}
+  etcdClusters:
+  - name: main
+    version: 3.6.12
+    backups: {backupStore: 's3://state/k8s/backups/etcd/main'}
+    manager: {env: [{name: ETCD_QUOTA_BACKEND_BYTES, value: '8589934592'}]}
+    etcdMembers:
+    - {name: a, instanceGroup: control-plane-eu-west-2a, encryptedVolume: true}
+    - {name: '1', volumeSize: 30}
+";
 
-    fn healthy() -> Folder {
-        let files = [
-            "2026-11-22T07:00:12Z-000041/_etcd_backup.meta",
-            "2026-11-22T07:00:12Z-000041/etcd.backup.gz",
-            "2026-11-22T07:15:12Z-000042/_etcd_backup.meta",
-            "2026-11-22T07:15:12Z-000042/etcd.backup.gz",
-            // etcd-manager is still writing this one.
-            "2026-11-22T07:30:12Z-000043/etcd.backup.gz",
-            CREATED,
-            SPEC,
-        ];
-        Folder {
-            created: None,
-            region: "eu-west-2".to_owned(),
-            cluster: "k8s.mycompany.tld".into(),
-            etcd_cluster: "main".into(),
-            bucket: "my-kops-state".to_owned(),
-            path: "k8s.mycompany.tld/backups/etcd/main".to_owned(),
-            files: files.map(str::to_owned).into(),
-            expirations: BTreeMap::new(),
+    #[test]
+    fn the_spec_describes_the_etcd_clusters() {
+        let spec = Spec::parse(SPEC).unwrap();
+        let main = spec.main().unwrap();
+        assert_eq!(main.quota_bytes(), Some(8 << 30));
+        assert_eq!(
+            main.backup_store(),
+            Some("s3://state/k8s/backups/etcd/main")
+        );
+        let members = main.etcd_members.iter();
+        let members = members.map(|member| (member.encrypted_volume, member.volume_size));
+        assert_eq!(Vec::from_iter(members), [(true, None), (false, Some(30))]);
+    }
+
+    #[test]
+    fn a_spec_that_kops_would_refuse_is_ignored() {
+        for (right, wrong) in [
+            ("name: main", "name: other"),
+            ("name: a", "name: 'a;id'"),
+            ("spec:", "["),
+        ] {
+            assert!(
+                Spec::parse(&SPEC.replace(right, wrong)).is_none(),
+                "{wrong}"
+            );
         }
-    }
-
-    /// The problems after a change to a healthy folder.
-    fn after(change: impl FnOnce(&mut Folder)) -> String {
-        let mut folder = healthy();
-        change(&mut folder);
-        let problems = folder.problems(false, NOW.parse().unwrap());
-        let texts = problems.iter().map(|problem| {
-            let effect = if problem.risk == Risk::AnyTime {
-                "prevents a restore"
-            } else {
-                "warning"
-            };
-            format!("{}\n({effect}) {}", problem.message, problem.next_step)
-        });
-        texts.collect::<Vec<_>>().join("\n\n")
-    }
-
-    fn lose(files: &[&str]) -> String {
-        after(|folder| folder.files.retain(|file| !files.contains(&file.as_str())))
-    }
-
-    #[test]
-    fn a_healthy_folder_has_no_problems() {
-        assert_eq!(after(|_| {}), "");
-    }
-
-    #[test]
-    fn a_lifecycle_rule_is_found_in_time() {
-        let header = r#"expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old""#;
-        let text = after(|folder| {
-            folder.expirations = [CREATED, SPEC].map(|file| (file, header.to_owned())).into()
-        });
-        insta::assert_snapshot!(text, @r#"
-        A lifecycle rule of the bucket my-kops-state will delete files of main of k8s.mycompany.tld. Without them, etcd-manager replaces a running etcd by an empty one.
-          control/etcd-cluster-created: expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old"
-          control/etcd-cluster-spec: expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old"
-        (warning) Remove the rule, or limit it to another prefix. This shows the rules:
-        aws s3api get-bucket-lifecycle-configuration --bucket my-kops-state
-        "#);
-    }
-
-    #[test]
-    fn both_files_are_missing() {
-        insta::assert_snapshot!(lose(&[CREATED, SPEC]), @r#"
-        The files etcd-cluster-created and etcd-cluster-spec of main of k8s.mycompany.tld are missing in the state store. The next kops update cluster, kops reconcile cluster or terraform apply empties this etcd.
-        (prevents a restore) Write both files again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created &&
-          sleep 60 &&
-          aws s3 ls $E/control/etcd-cluster-created &&
-          SPEC=$(aws s3 cp $E/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
-          echo "$SPEC" | aws s3 cp - $E/control/etcd-cluster-spec
-        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
-        "#);
-    }
-
-    #[test]
-    fn etcd_cluster_spec_is_missing() {
-        insta::assert_snapshot!(lose(&[SPEC]), @r#"
-        The file etcd-cluster-spec of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager makes no backups after its leader has restarted.
-        (warning) Write both files again, because the other one is probably as old. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created &&
-          sleep 60 &&
-          aws s3 ls $E/control/etcd-cluster-created &&
-          SPEC=$(aws s3 cp $E/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
-          echo "$SPEC" | aws s3 cp - $E/control/etcd-cluster-spec
-        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
-        "#);
-    }
-
-    #[test]
-    fn etcd_cluster_created_is_missing() {
-        insta::assert_snapshot!(lose(&[CREATED]), @r#"
-        The file etcd-cluster-created of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager replaces a running etcd by an empty one within seconds.
-        (prevents a restore) Write the file at once:
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created
-        Then check whether your data is still there. If it isn't, restore a backup from before the loss:
-        kubectl get namespaces
-        "#);
-    }
-
-    #[test]
-    fn everything_is_missing() {
-        insta::assert_snapshot!(after(|folder| folder.files.clear()), @r#"
-        The state store has no files of main of k8s.mycompany.tld: s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main is empty. Either they have expired, or kops keeps them elsewhere.
-        (warning) Find out where kops keeps them:
-        kops get cluster k8s.mycompany.tld --full -o yaml | grep backupStore
-        If that isn't s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main, correct the stack's parameter StateStore. Otherwise write them again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created &&
-          sleep 60 &&
-          aws s3 ls $E/control/etcd-cluster-created
-        Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:
-        invoke audit '{}'
-        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
-        "#);
-    }
-
-    #[test]
-    fn the_newest_backup_is_old() {
-        insta::assert_snapshot!(after(|folder| {
-            folder.files.retain(|file| file.starts_with("control/"));
-            folder.files.insert("2026-11-21T07:15:12Z-000042/_etcd_backup.meta".to_owned());
-        }), @r#"
-        etcd-manager has made no backup of main of k8s.mycompany.tld for over a day. The newest is from 2026-11-21 07:15 UTC. It should make one every 15 minutes.
-        (warning) Look for the reason in the log of etcd-manager:
-        kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup
-        "#);
-    }
-
-    /// The repair includes new masters. They would carry out the command.
-    #[test]
-    fn a_command_waits() {
-        let command = "control/2026-11-20T15:02:11Z-000000/_command.json";
-        insta::assert_snapshot!(after(|folder| {
-            folder.files.insert(command.to_owned());
-        }), @r#"
-        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager carries it out when its leader restarts, and overwrites newer data.
-        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        aws s3 rm $E/control/2026-11-20T15:02:11Z-000000/_command.json
-        "#);
-        insta::assert_snapshot!(after(|folder| {
-            folder.files.insert(command.to_owned());
-            folder.files.remove(SPEC);
-        }), @r#"
-        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager carries it out when its leader restarts, and overwrites newer data.
-        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        aws s3 rm $E/control/2026-11-20T15:02:11Z-000000/_command.json
-
-        The file etcd-cluster-spec of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager makes no backups after its leader has restarted.
-        (warning) Write both files again, because the other one is probably as old. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
-        E='s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main'
-        aws s3 rm $E/control/2026-11-20T15:02:11Z-000000/_command.json &&
-          echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - $E/control/etcd-cluster-created &&
-          sleep 60 &&
-          aws s3 ls $E/control/etcd-cluster-created &&
-          SPEC=$(aws s3 cp $E/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
-          echo "$SPEC" | aws s3 cp - $E/control/etcd-cluster-spec
-        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
-        "#);
     }
 }

@@ -6,9 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use serde_json::{Value, json};
 
-use crate::ids::{ClusterName, EtcdClusterName, MemberKey};
+use crate::ids::{ClusterName, EtcdClusterName, MemberKey, is_valid_name};
+use crate::text::shown;
 
+/// The tags of a resource, by key.
 pub type Tags = BTreeMap<String, String>;
 
 /// The cluster's name. protokube filters on it, and so does the masters' IAM policy.
@@ -26,8 +29,14 @@ pub const NAME: &str = "Name";
 
 /// The prefix of all tags that this project writes.
 pub const OURS: &str = "etcd-backup/";
-/// On a new volume until it gets its `Name`, and on the snapshots that a restore takes: the id of the restore.
+/// On the snapshots of a restore, and on its volumes until they get the tags of their member: the id of the restore.
 pub const RESTORE: &str = "etcd-backup/restore";
+/// Beside [`RESTORE`], except in a drill: the member, and when the restore began. `main/a 2026-11-22T07:30:00Z`
+pub const RESTORE_MEMBER: &str = "etcd-backup/member";
+/// On what a restore has created, as long as it may be deleted: the id of the restore.
+pub const UNUSED: &str = "etcd-backup/unused";
+/// On the snapshots that a restore writes: the cluster's name. With [`CLUSTER`], IAM wouldn't allow to delete them.
+pub const WRITTEN_FOR: &str = "etcd-backup/cluster";
 /// On a volume that a restore replaced: the id of the new volume.
 pub const REPLACED_BY: &str = "etcd-backup/replaced-by";
 /// On volumes whose cluster isn't audited, with the value `off`. People add it.
@@ -42,10 +51,17 @@ pub fn volume_name(cluster: &ClusterName, key: &MemberKey) -> String {
     format!("{}.etcd-{}.{cluster}", key.member, key.etcd_cluster)
 }
 
+/// The value of the AWS CLI's `--tag-specifications` with which a new snapshot gets the tag that allows to read it.
+pub fn cluster_tag_specification(cluster: &ClusterName) -> Value {
+    json!([{"ResourceType": "snapshot", "Tags": [{"Key": CLUSTER, "Value": cluster}]}])
+}
+
 /// The member that a volume or snapshot belongs to, according to its tags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
+    /// The kops cluster.
     pub cluster: ClusterName,
+    /// The member.
     pub key: MemberKey,
     /// All members of its etcd cluster.
     pub all_members: BTreeSet<MemberKey>,
@@ -64,12 +80,14 @@ impl Membership {
         let (key, value) = etcd_tags.next()?;
         if let Some((other, _)) = etcd_tags.next() {
             let problem = format!("it has more than one k8s.io/etcd/… tag: {key}, {other}");
-            return Some(Err(problem));
+            return Some(Err(shown(&problem)));
         }
-        let Some((member, all_members)) = parse_members(value) else {
-            return Some(Err(format!(
+        let Some((member, all_members)) =
+            parse_members(value).filter(|_| is_valid_name(&key[ETCD.len()..]))
+        else {
+            return Some(Err(shown(&format!(
                 "the tag {key}={value} is malformed: expected <member>/<all members>, for example a/a,b,c"
-            )));
+            ))));
         };
         let Some(cluster) = cluster_of(tags) else {
             let problem = "the tags KubernetesCluster and kubernetes.io/cluster/<name>=owned are missing or name different \
@@ -89,7 +107,7 @@ impl Membership {
 pub(crate) fn parse_members(value: &str) -> Option<(&str, Vec<&str>)> {
     let (member, list) = value.trim().split_once('/')?;
     let all: Vec<&str> = list.split(',').collect();
-    let is_valid = !list.contains('/') && !all.contains(&"") && all.contains(&member);
+    let is_valid = all.iter().all(|name| is_valid_name(name)) && all.contains(&member);
     is_valid.then_some((member, all))
 }
 
@@ -115,7 +133,7 @@ pub fn owner(tags: &Tags) -> Option<(ClusterName, MemberKey)> {
         let (key, value) = tags.iter().find(|(key, _)| key.starts_with(ETCD))?;
         let member = value.split('/').next()?.trim();
         let key = MemberKey::new(&key[ETCD.len()..], member);
-        (!member.is_empty()).then_some((cluster_of(tags)?, key))
+        key.is_valid().then_some((cluster_of(tags)?, key))
     })
 }
 
@@ -129,7 +147,8 @@ fn by_name(tags: &Tags) -> Option<(ClusterName, MemberKey)> {
         .chain(tags.get(CLUSTER).map(|name| name.trim()))
         .collect();
     let key = MemberKey::new(etcd_cluster, member);
-    (named.is_empty() || named.contains(&cluster)).then(|| (cluster.into(), key))
+    let is_valid = key.is_valid() && is_valid_name(cluster);
+    (is_valid && (named.is_empty() || named.contains(&cluster))).then(|| (cluster.into(), key))
 }
 
 /// Whether a master of the cluster would attach a volume with these tags for the etcd cluster.

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use etcd_backup_aws::dlm::{ENABLED, our_schedule, pairs};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume};
 use etcd_backup_core::corrections::create_tags;
+use etcd_backup_core::event::Action;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{CLUSTER, ETCD, Tags, owner};
-use etcd_backup_core::text::short_list;
+use etcd_backup_core::text::{short_list, shown};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
-use super::{APPLY, described, other_policy};
+use super::{described, other_policy};
 use crate::account::{Context, has_wrong_tags, runs_with_snapshot};
 use crate::cluster::ClusterBackups;
 use crate::finding::{Finding, Kind, Severity};
@@ -70,7 +70,7 @@ fn is_explained(
 }
 
 fn take_snapshots(context: &Context, cluster: &ClusterBackups) -> String {
-    let (name, region) = (&cluster.name, context.region);
+    let (name, apply) = (&cluster.name, context.commands.converge_and_apply());
     if cluster.volumes().any(has_wrong_tags) {
         return format!(
             "Correct the tags of {name}'s volumes (see volume_tag_wrong). DLM copies them to the snapshots, and a restore \
@@ -79,15 +79,17 @@ fn take_snapshots(context: &Context, cluster: &ClusterBackups) -> String {
     }
     let cause = match other_policy(context).or(context.account.policy()) {
         Some(policy) if policy.state == ENABLED => format!(
-            "Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:\n\
-             aws dlm get-lifecycle-policy --region {region} --policy-id {}",
-            policy.id
+            "Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:\n{}",
+            context
+                .commands
+                .aws("dlm get-lifecycle-policy")
+                .option("--policy-id", &policy.id)
         ),
-        _ => format!("Then create or enable the DLM policy:\n{APPLY}"),
+        _ => format!("Then create or enable the DLM policy:\n{apply}"),
     };
     format!(
         "Take snapshots of {name} now:\n{}\n{cause}",
-        Action::Backup.command(name)
+        context.command(Action::Backup, name)
     )
 }
 
@@ -154,7 +156,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
             .map(|(volume, snapshot, _)| format!("{} of {}", snapshot.id, described(volume)));
         let message = format!(
             "The tag {} is missing on the latest snapshots: {}.",
-            keys.join(" and "),
+            shown(&keys.join(" and ")),
             short_list(snapshots, NAMED_MAX)
         );
         let finding = Finding::new(Kind::SnapshotTagWrong, message, tag(context, &found));
@@ -210,11 +212,12 @@ fn tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> String {
         .iter()
         .map(|(_, snapshot, tags)| (tags, snapshot.id.as_str()));
     let by_tags = ids.into_group_map().into_iter().sorted();
-    let mut commands = by_tags.map(|(tags, ids)| create_tags(context.region, &ids.join(" "), tags));
+    let mut commands = by_tags.map(|(tags, ids)| create_tags(context.commands, ids, tags));
     let commands = commands.join("\n");
     if is_policy_wrong {
+        let apply = context.commands.converge_and_apply();
         return format!(
-            "The DLM policy doesn't add these tags. Correct it first:\n{APPLY}\nThen tag the snapshots:\n{commands}"
+            "The DLM policy doesn't add these tags. Correct it first:\n{apply}\nThen tag the snapshots:\n{commands}"
         );
     }
     format!("Tag the snapshots:\n{commands}")

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::Verdict;
+use etcd_backup_core::backup::{Backup, Verdict};
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState};
+use etcd_backup_core::command::Command;
 use etcd_backup_core::corrections::{
-    WrongTags, create_tags, keep_volume, remove_from_cluster, wrong_tags,
+    WrongTags, create_tags, delete_tags, keep_volume, member_tag_keys,
 };
+use etcd_backup_core::event::Action;
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::restore_event::Action;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{Tags, owner};
 use etcd_backup_core::text::NO_KOPS;
@@ -29,7 +30,7 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
     let next_step = if losses.iter().all(|loss| loss.has_quorum) && !losses.is_empty() {
         create_blank_volumes(context, cluster, &losses)
     } else {
-        restore(cluster)
+        restore(context, cluster)
     };
     let finding =
         |message: String| Finding::new(Kind::VolumeMissing, message, &next_step).of_cluster(name);
@@ -94,11 +95,11 @@ fn appears_blank(cluster: &ClusterBackups, volume: &Volume, snapshots: &[&Snapsh
         .filter(|found| found.volume_id == volume.id);
     let verdicts = own
         .clone()
-        .filter_map(|found| cluster.verdict(found.id.as_str()));
+        .filter_map(|found| cluster.verdict(&Backup::of_snapshot(found).id));
     let verdicts = Vec::from_iter(verdicts);
     if verdicts.is_empty() {
         // The latest check has seen the volume, and only the next one can read its snapshots.
-        let checked_at = cluster.check.map(|check| check.started_at);
+        let checked_at = cluster.check.as_ref().map(|check| check.began_at);
         return checked_at > Some(volume.created)
             && own.all(|found| checked_at < Some(found.started));
     }
@@ -108,7 +109,7 @@ fn appears_blank(cluster: &ClusterBackups, volume: &Volume, snapshots: &[&Snapsh
 }
 
 /// What to do if an etcd cluster has lost most of its volumes.
-fn restore(cluster: &ClusterBackups) -> String {
+fn restore(context: &Context, cluster: &ClusterBackups) -> String {
     let name = &cluster.name;
     let unless = if cluster.etcd.volumes.is_empty() {
         ", unless it was deleted on purpose (then this finding ends 4 days after the last snapshot)"
@@ -118,25 +119,25 @@ fn restore(cluster: &ClusterBackups) -> String {
     format!(
         "Restore the cluster{unless}. Until that is done, {NO_KOPS}, because they would create blank volumes. First see what a \
          restore would do:\n{}",
-        Action::Plan.command(name)
+        context.command(Action::Plan, name)
     )
 }
 
 /// What to do if most volumes of each etcd cluster are left, so that etcd still works.
 fn create_blank_volumes(context: &Context, cluster: &ClusterBackups, losses: &[Loss]) -> String {
-    let (name, region, volumes) = (&cluster.name, context.region, &cluster.etcd.volumes);
+    let (name, volumes) = (&cluster.name, &cluster.etcd.volumes);
     let lost: Vec<&MemberKey> = losses.iter().flat_map(|loss| &loss.members).collect();
     let mut steps = String::new();
     for failed in lost.iter().filter_map(|key| volumes.get(*key)).flatten() {
         steps += &format!(
             "Remove the tags of {}, because kops takes it for a working volume:\n{}\n",
             failed.id,
-            remove_from_cluster(region, failed, context.settings)
+            remove_from_cluster(context, failed)
         );
     }
     steps += &format!(
-        "Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:\n\
-         kops update cluster --name {name} --yes\n"
+        "Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:\n{}\n",
+        Command::kops_update(name)
     );
     let of_same_master = |key: &MemberKey| lost.iter().any(|lost| lost.member == key.member);
     let volumes = volumes.iter().filter(|(key, _)| of_same_master(key));
@@ -149,14 +150,22 @@ fn create_blank_volumes(context: &Context, cluster: &ClusterBackups, losses: &[L
              terminate the next:\n";
     }
     for master in masters {
-        steps +=
-            &format!("aws ec2 terminate-instances --region {region} --instance-ids {master}\n");
+        steps += &format!("{}\n", context.commands.terminate([master]));
     }
     steps += &format!(
         "If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:\n{}",
-        Action::Plan.command(name)
+        context.command(Action::Plan, name)
     );
     steps
+}
+
+/// The command after which masters, kops and DLM don't find a volume any more.
+fn remove_from_cluster(context: &Context, volume: &Volume) -> Command {
+    delete_tags(
+        context.commands,
+        &volume.id,
+        &member_tag_keys(volume, context.settings),
+    )
 }
 
 pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding> {
@@ -169,7 +178,10 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
         described(volume),
         attachment.instance
     );
-    let next_step = format!("Change that:\n{}", keep_volume(context.region, attachment));
+    let next_step = format!(
+        "Change that:\n{}",
+        keep_volume(context.commands, attachment)
+    );
     Some(Finding::new(Kind::VolumeWouldBeDeleted, message, next_step).of_volume(volume))
 }
 
@@ -200,8 +212,7 @@ pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Fin
             .filter(|volume| volume.state != VolumeState::Error)
         {
             let others = volumes.iter().filter(|volume| volume.id != kept.id);
-            let mut commands =
-                others.map(|volume| remove_from_cluster(context.region, volume, context.settings));
+            let mut commands = others.map(|volume| remove_from_cluster(context, volume));
             next_step += &format!("\nTo keep {}:\n{}", kept.id, commands.join(" && "));
         }
         let finding = Finding::new(Kind::VolumeDuplicated, message, next_step);
@@ -229,7 +240,7 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
     };
     let next_step = match context.settings.neutral_target_tags().find(is_usual) {
         Some(tag) => {
-            let command = create_tags(context.region, volume.id.as_str(), &[tag.clone()].into());
+            let command = create_tags(context.commands, [&volume.id], &[tag.clone()].into());
             format!("Correct the volume's tags:\n{command}")
         }
         None => {
@@ -249,7 +260,11 @@ fn tags_of_others<'a>(context: &'a Context, volume: &Volume) -> Vec<&'a Tags> {
 
 pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let others = tags_of_others(context, volume);
-    let WrongTags { problem, next_step } = wrong_tags(context.region, volume, others)?;
+    let wrong = WrongTags::find(&volume.tags, others)?;
+    let (problem, next_step) = (
+        wrong.problem(),
+        wrong.next_step(&volume.id, context.commands),
+    );
     let message = format!(
         "Masters or kops may not find {}: {problem}.",
         described(volume)

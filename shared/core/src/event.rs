@@ -1,4 +1,4 @@
-//! The event of the function `restore`. The record of each restore has the event that asked for it.
+//! The event of the function `restore`. Each plan has the event that asked for it.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::bail;
-use crate::corrections::shell_quoted;
 use crate::error::{Error, read_event};
 use crate::ids::{BackupId, ClusterName, RestoreId};
 
+/// What an event asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -18,27 +18,28 @@ pub enum Action {
     List,
     /// Show what a restore would do.
     Plan,
+    /// With `restore_id`, carry out that plan or go on with that restore. Without it, make a plan, and carry it out if the
+    /// cluster is lost. Only an event without an action may leave the id out.
     #[default]
     Restore,
     /// Show the progress of a restore.
     Status,
+    /// End a restore.
+    Cancel,
+    /// Restore, but stop and delete everything before the cluster would be touched.
+    Drill,
     /// Take a snapshot of each etcd volume.
     Backup,
-}
-
-impl Action {
-    /// The command that does this without any option.
-    pub fn command(self, cluster: &ClusterName) -> String {
-        Event::new(self, cluster).command()
-    }
 }
 
 /// An event, as a person writes it. Its fields are documented in docs/reference.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {
+    /// The kops cluster.
     pub cluster: ClusterName,
-    #[serde(default, skip_serializing_if = "is_default")]
+    /// What to do.
+    #[serde(default)]
     pub action: Action,
     /// The newest backup that was taken at or before this time, instead of the newest of all.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -66,8 +67,12 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Event {
     /// Reads an event, and checks that its fields can be combined.
-    pub fn read(event: &Value) -> Result<Self, Error> {
-        let event: Self = read_event(event)?;
+    ///
+    /// # Errors
+    ///
+    /// `InvalidEvent`, which names the field.
+    pub fn read(json: &Value) -> Result<Self, Error> {
+        let event: Self = read_event(json)?;
         if event.backup.is_some() && event.at.is_some() {
             bail!(
                 InvalidEvent,
@@ -81,25 +86,35 @@ impl Event {
                  field backup. Otherwise use at instead of backup"
             );
         }
+        let has_action = json.get("action").is_some();
+        let takes_id = has_action
+            && matches!(
+                event.action,
+                Action::Restore | Action::Status | Action::Cancel
+            );
         match &event.restore_id {
-            Some(_) if event.action == Action::Plan => {
-                bail!(
-                    InvalidEvent,
-                    "plan can't be combined with restore_id, because each plan gets a new id"
-                )
-            }
+            Some(_) if !takes_id => bail!(
+                InvalidEvent,
+                "restore_id needs the action restore, status or cancel"
+            ),
             Some(id) if event != Self::with_id(event.action, &event.cluster, id) => bail!(
                 InvalidEvent,
                 "restore_id can only be combined with action. The plan or restore already has its other options"
+            ),
+            None if has_action && event.action == Action::Restore => bail!(
+                InvalidEvent,
+                "the action restore needs a restore_id. Make a plan with the action plan, and name its id"
             ),
             _ => Ok(event),
         }
     }
 
     /// The restore whose id is in the field `backup`.
-    pub fn named_restore(&self) -> Option<RestoreId> {
-        let id = self.backup.as_ref()?.as_str();
-        id.starts_with("r-").then(|| id.into())
+    pub fn named_restore(&self) -> Option<&RestoreId> {
+        match &self.backup {
+            Some(BackupId::Restore(id)) => Some(id),
+            _ => None,
+        }
     }
 
     /// An event without options.
@@ -140,12 +155,6 @@ impl Event {
     pub fn wants_newest(&self) -> bool {
         self.at.is_none() && self.backup.is_none()
     }
-
-    /// The command that sends the event, for messages. The documentation defines `invoke`.
-    pub fn command(&self) -> String {
-        let json = serde_json::to_string(self).unwrap_or_default();
-        format!("invoke restore {}", shell_quoted(&json))
-    }
 }
 
 #[cfg(test)]
@@ -165,20 +174,13 @@ mod tests {
         };
         let at = "2026-11-22T00:00:00Z";
         insta::assert_snapshot!(error(json!({"masters": "replace"})), @"masters: unknown field `masters`, expected one of `cluster`, `action`, `at`, `backup`, `copy`, `zones`, `kms_key_id`, `restore_id`");
-        insta::assert_snapshot!(error(json!({"action": "undo"})), @"action: unknown variant `undo`, expected one of `list`, `plan`, `restore`, `status`, `backup`");
+        insta::assert_snapshot!(error(json!({"action": "undo"})), @"action: unknown variant `undo`, expected one of `list`, `plan`, `restore`, `status`, `cancel`, `drill`, `backup`");
         insta::assert_snapshot!(error(json!({"cluster": "*"})), @"cluster: expected the cluster's name, for example k8s.mycompany.tld");
         insta::assert_snapshot!(error(json!({"backup": "snap-1", "at": at})), @"backup can't be combined with at, because it names a single backup");
         insta::assert_snapshot!(error(json!({"backup": "snap-1", "copy": true})), @"copy needs a snapshot of every member. To copy the volumes that a restore has replaced, write its id in the field backup. Otherwise use at instead of backup");
-        insta::assert_snapshot!(error(json!({"action": "plan", "restore_id": "r-1"})), @"plan can't be combined with restore_id, because each plan gets a new id");
-        insta::assert_snapshot!(error(json!({"restore_id": "r-1", "at": at})), @"restore_id can only be combined with action. The plan or restore already has its other options");
-    }
-
-    #[test]
-    fn a_command_can_be_pasted() {
-        let event = Event {
-            backup: Some("snap-1".into()),
-            ..Event::new(Action::Plan, &"k8s".into())
-        };
-        insta::assert_snapshot!(event.command(), @r#"invoke restore '{"cluster":"k8s","action":"plan","backup":"snap-1"}'"#);
+        insta::assert_snapshot!(error(json!({"action": "plan", "restore_id": "r-1"})), @"restore_id needs the action restore, status or cancel");
+        insta::assert_snapshot!(error(json!({"restore_id": "r-1"})), @"restore_id needs the action restore, status or cancel");
+        insta::assert_snapshot!(error(json!({"action": "restore"})), @"the action restore needs a restore_id. Make a plan with the action plan, and name its id");
+        insta::assert_snapshot!(error(json!({"action": "status", "restore_id": "r-1", "at": at})), @"restore_id can only be combined with action. The plan or restore already has its other options");
     }
 }

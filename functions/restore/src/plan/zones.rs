@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::masters::MasterGroup;
-use etcd_backup_core::bail;
-use etcd_backup_core::error::Error;
-use etcd_backup_core::text::list;
-use itertools::Itertools;
+use etcd_backup_core::cluster::MasterGroup;
+use etcd_backup_core::problem::Problem;
 use smol_str::SmolStr;
 
 /// The zone of each master that autoscaling groups launch. A zone may have several masters.
@@ -22,7 +19,7 @@ pub fn of_masters(groups: &[MasterGroup]) -> Vec<&str> {
 
 /// Gives each member the zone of a master.
 ///
-/// This is the zone in the event, or that of the member's old volume, or the one in the member's name, or any that is left.
+/// This is the zone in the event, or the one that it had (`old`), or the one in the member's name, or any that is left.
 /// A member without a master isn't in the result.
 ///
 /// # Errors
@@ -33,7 +30,7 @@ pub fn assign(
     requested: &BTreeMap<String, String>,
     old: &BTreeMap<SmolStr, String>,
     groups: &[MasterGroup],
-) -> Result<BTreeMap<SmolStr, String>, Error> {
+) -> Result<BTreeMap<SmolStr, String>, Problem> {
     let masters = of_masters(groups);
     if masters.is_empty() {
         let is_known = |name: &SmolStr| old.contains_key(name) || requested.contains_key(&**name);
@@ -41,32 +38,25 @@ pub fn assign(
             // The restore is refused later, because nothing would launch masters.
             return Ok(BTreeMap::new());
         }
-        let mut examples = members.iter().map(|name| format!("\"{name}\":\"<zone>\""));
-        bail!(
-            ZoneUnknown,
-            "The cluster has neither etcd volumes nor autoscaling groups of masters, so it is unknown in which availability \
-             zones its masters run. Create the groups with kops, or add \"zones\":{{{}}} to the event.",
-            examples.join(",")
-        );
+        return Err(Problem::ZonesUnknown(members.clone()));
     }
     let mut free = masters.clone();
     let mut zones = BTreeMap::new();
     for (name, zone) in requested {
         let name = SmolStr::from(name);
         if !members.contains(&name) {
-            bail!(
-                InvalidEvent,
-                "zones: there is no member {name}, only {}",
-                list(members)
-            );
+            return Err(Problem::UnknownMember(name.into(), members.clone()));
         }
         let Some(place) = free.iter().position(|free| free == zone) else {
-            bail!(
-                InvalidEvent,
-                "zones: the volumes of {name} can't be in {zone}, because no autoscaling group launches another master \
-                 there, only in {}",
-                masters.join(", ")
+            let (zone, zones) = (
+                zone.clone(),
+                masters.into_iter().map(str::to_owned).collect(),
             );
+            return Err(Problem::NoMasterInZone {
+                member: name,
+                zone,
+                zones,
+            });
         };
         zones.insert(name, free.remove(place).to_owned());
     }
@@ -120,7 +110,7 @@ mod tests {
                 let zones = zones.iter().map(|(name, zone)| format!("{name}={zone}"));
                 zones.collect::<Vec<_>>().join(" ")
             }
-            Err(error) => error.name().to_owned(),
+            Err(problem) => <&str>::from(problem.kind()).to_owned(),
         }
     }
 

@@ -1,0 +1,191 @@
+//! The actions `list` and `backup`.
+
+use etcd_backup_aws::ec2;
+use etcd_backup_backups::catalog::Catalog;
+use etcd_backup_core::answer::{BackupList, ListedBackup, TakenSnapshot};
+use etcd_backup_core::backup::{Backup, Backups, Verdict};
+use etcd_backup_core::cluster::{VolumeState, has_etcd_tag};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::ids::{ClusterName, MemberKey};
+use etcd_backup_core::problem::{Problem, state_store_note};
+use etcd_backup_core::schedule::utc;
+use etcd_backup_core::tags::RESTORE;
+use futures::future::join_all;
+use itertools::Itertools;
+use jiff::SignedDuration;
+
+use crate::inventory::Inventory;
+use crate::{Context, tags};
+
+/// How many lines with backups the text of `list` has.
+const LINES_MAX: usize = 25;
+/// Snapshots of different volumes within this time are shown together.
+const TAKEN_TOGETHER: SignedDuration = SignedDuration::from_mins(30);
+
+/// Lists the backups of a cluster, without reading any.
+pub async fn list(
+    context: Context<'_>,
+    cluster: &ClusterName,
+) -> Result<BackupList<ListedBackup>, Problem> {
+    let catalog = Catalog::new(context.aws, context.settings, cluster).await?;
+    let backups = &catalog.backups;
+    let text = format!(
+        "The backups of {cluster}, newest first:{}{}\nTo see what a restore of the newest good one would do:\n{}",
+        lines(backups),
+        state_store_note(catalog.state_store.failure.as_ref()),
+        context.commands.send(&Event::new(Action::Plan, cluster))
+    );
+    Ok(BackupList {
+        action: Action::List,
+        cluster: cluster.clone(),
+        backups: backups
+            .all
+            .iter()
+            .map(|backup| listed(backup, backups))
+            .collect(),
+        text,
+    })
+}
+
+fn listed(backup: &Backup, backups: &Backups) -> ListedBackup {
+    let (good, contents) = match backups.known.get(&backup.id) {
+        Some(Verdict::Good(facts)) => (Some(true), Some(facts.contents(backup.at))),
+        Some(Verdict::Damaged(reason)) => (Some(false), Some(reason.clone())),
+        _ => (None, None),
+    };
+    ListedBackup {
+        id: backup.id.clone(),
+        kind: backup.source.kind().to_owned(),
+        at: backup.at,
+        good,
+        doubtful: backups.is_doubtful(backup),
+        pending: backup.is_pending,
+        contents,
+    }
+}
+
+fn lines(backups: &Backups) -> String {
+    let (groups, mut text) = (taken_together(&backups.all), String::new());
+    for group in groups.iter().take(LINES_MAX) {
+        let ids = group.iter().map(|backup| &backup.id).join(" ");
+        let remarks = group
+            .iter()
+            .filter_map(|backup| remark(listed(backup, backups)));
+        let (at, kind) = (utc(group[0].at), group[0].source.kind());
+        text += format!("\n  {at}  {kind:8}  {ids}  {}", remarks.unique().join("; ")).trim_end();
+    }
+    match groups.last() {
+        None => text += "\n  none yet",
+        Some(oldest) if groups.len() > LINES_MAX => {
+            text += &format!(
+                "\n  and {} older ones, back to {}",
+                groups.len() - LINES_MAX,
+                utc(oldest[0].at)
+            );
+        }
+        Some(_) => {}
+    }
+    text
+}
+
+/// What is known about a backup.
+fn remark(backup: ListedBackup) -> Option<String> {
+    match backup.good {
+        _ if backup.pending => Some("EC2 is still writing it".to_owned()),
+        _ if backup.doubtful => Some("doubtful: another Kubernetes cluster than before".to_owned()),
+        Some(false) => Some(format!("not good: {}", backup.contents?)),
+        _ => backup.contents,
+    }
+}
+
+/// Groups the snapshots of different volumes that were taken at nearly the same time.
+fn taken_together(backups: &[Backup]) -> Vec<Vec<&Backup>> {
+    let mut groups: Vec<Vec<&Backup>> = Vec::new();
+    for backup in backups {
+        let is_near =
+            |group: &&mut Vec<&Backup>| group[0].at.duration_since(backup.at) <= TAKEN_TOGETHER;
+        let fits = |other: &&Backup| {
+            other.source.kind() == backup.source.kind() && other.source != backup.source
+        };
+        match groups
+            .iter_mut()
+            .rev()
+            .take_while(is_near)
+            .find(|group| group.iter().all(fits))
+        {
+            Some(group) => group.push(backup),
+            None => groups.push(vec![backup]),
+        }
+    }
+    groups
+}
+
+/// Takes a snapshot of each etcd volume, with the volume's tags.
+pub async fn take(
+    context: Context<'_>,
+    cluster: &ClusterName,
+) -> Result<BackupList<TakenSnapshot>, Problem> {
+    let Context { aws, settings, .. } = context;
+    let mut volumes = ec2::cluster_volumes(aws, cluster).await?;
+    // etcd has never run on a volume that still has the tag of its restore.
+    volumes
+        .retain(|volume| volume.state == VolumeState::Usable && !volume.tags.contains_key(RESTORE));
+    let inventory = Inventory {
+        volumes,
+        ..Inventory::default()
+    };
+    let by_member = inventory.volumes_by_member(cluster);
+    if by_member.is_empty() {
+        // This fails if the name of the cluster is wrong.
+        Catalog::new(aws, settings, cluster).await?;
+        return Err(Problem::NothingToBackUp);
+    }
+    let members = by_member.keys().collect_vec();
+    let mut wanted = Vec::new();
+    for (key, volumes) in &by_member {
+        let tagged = volumes
+            .iter()
+            .filter(|volume| has_etcd_tag(&volume.tags))
+            .collect_vec();
+        wanted.extend(
+            tagged
+                .iter()
+                .map(|volume| (key, &volume.id, volume.tags.clone())),
+        );
+        if tagged.is_empty() {
+            // A restore that has stopped has removed its tags, but etcd may still run on it.
+            let tags = tags::of_member(volumes[0].tags.clone(), cluster, key, &members, settings);
+            wanted.push((key, &volumes[0].id, tags));
+        }
+    }
+    let snapshots = wanted.into_iter().map(async |(key, volume, mut tags)| {
+        tags.retain(|key, _| !key.starts_with("aws:"));
+        let MemberKey {
+            etcd_cluster,
+            member,
+        } = key.clone();
+        let id = ec2::create_snapshot(aws, volume, &tags).await;
+        id.map(|id| TakenSnapshot {
+            id,
+            etcd_cluster,
+            member,
+        })
+    });
+    // If EC2 refuses one, it still takes the others.
+    let backups: Vec<TakenSnapshot> = join_all(snapshots).await.into_iter().try_collect()?;
+    let lines = backups
+        .iter()
+        .map(|taken| format!("\n  {}/{}: {}", taken.etcd_cluster, taken.member, taken.id));
+    let text = format!(
+        "EC2 takes a snapshot of each etcd volume of {cluster} as it is now:{}\nThey can be used as soon as EC2 has completed \
+         them. To see what a restore would do, then:\n{}",
+        String::from_iter(lines),
+        context.commands.send(&Event::new(Action::Plan, cluster))
+    );
+    Ok(BackupList {
+        action: Action::Backup,
+        cluster: cluster.clone(),
+        backups,
+        text,
+    })
+}

@@ -1,0 +1,272 @@
+//! Carries out a plan.
+//!
+//! This file begins and cancels restores. A [`Worker`] then repeats three things until the restore has ended: it reads the
+//! state in AWS, lets [`step::next`] decide the next step, and takes that with [`act`]. It saves the record before each step,
+//! and each step can be repeated. So any other invocation can go on.
+
+mod act;
+mod step;
+#[cfg(test)]
+mod tests;
+mod worker;
+mod write;
+
+use std::time::Duration;
+
+use etcd_backup_aws::ec2;
+use etcd_backup_backups::catalog::Catalog;
+use etcd_backup_backups::read::Opened;
+use etcd_backup_core::cluster::Snapshot;
+use etcd_backup_core::ids::RestoreId;
+use etcd_backup_core::plan::Plan;
+use etcd_backup_core::problem::{Outdated, Problem};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{Reason, Restore};
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+use tokio::time::sleep;
+
+pub use worker::Worker;
+
+use crate::inventory::Inventory;
+use crate::tags::Origin;
+use crate::{Context, obstacles};
+
+/// A plan can be carried out for this time after it was finished.
+const PLAN_VALID_FOR: SignedDuration = SignedDuration::from_hours(1);
+/// How often an invocation looks whether another one still works on its restore.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// Begins the restore of a plan, and works on it. `backup` is its data, if the plan has just been made.
+///
+/// # Errors
+///
+/// If the plan is outdated, or if something prevents the restore by now. Then nothing has begun.
+pub async fn start(
+    context: Context<'_>,
+    plan: &Plan,
+    mut backup: Option<Opened>,
+) -> Result<Record<Restore>, Problem> {
+    let asked_at = Timestamp::now();
+    let restores = || async {
+        let restores = context.records.restores(plan.cluster()).await?;
+        check_current(plan, &restores, asked_at).map(|()| restores)
+    };
+    let key = context.patiently(restores).await?.key;
+    let mut inventory = Inventory::default();
+    if backup.is_none() {
+        (inventory, backup) = context
+            .patiently(|| Box::pin(check_unchanged(context, plan)))
+            .await?;
+    }
+    let begin = || async {
+        loop {
+            let (mut restores, now) = (restores().await?, Timestamp::now());
+            if restores.find(&plan.id).is_some() {
+                return Ok(());
+            }
+            let mut restore = Restore::new(plan.clone(), now);
+            restore.started_at = later_than_other_restores(&inventory, now);
+            restores.begin(restore, now);
+            if context.records.save(&mut restores).await? {
+                return Ok(());
+            }
+        }
+    };
+    context.patiently(begin).await?;
+    follow(context, &key, &plan.id, backup).await
+}
+
+/// The later of two restores wins. They may run on computers with different clocks.
+fn later_than_other_restores(inventory: &Inventory, now: Timestamp) -> Timestamp {
+    let others = inventory
+        .volumes
+        .iter()
+        .filter_map(|volume| Origin::of(&volume.tags));
+    let after_others = others.filter_map(|origin| {
+        origin
+            .started_at
+            .checked_add(SignedDuration::from_secs(1))
+            .ok()
+    });
+    after_others.fold(now, Timestamp::max)
+}
+
+/// Checks that a plan isn't too old, and that no other restore has begun or was done since it began to look at the cluster.
+pub fn check_current(
+    plan: &Plan,
+    restores: &Record<Restore>,
+    now: Timestamp,
+) -> Result<(), Problem> {
+    let came_between =
+        |other: &Restore| other.started_at.max(other.done_at().unwrap_or_default()) > plan.began_at;
+    if restores.find(&plan.id).is_some() {
+        Ok(())
+    } else if restores.entries.iter().any(came_between) {
+        Err(outdated(plan, Outdated::OtherRestore))
+    } else if now > plan.made_at + PLAN_VALID_FOR {
+        Err(outdated(plan, Outdated::Expired))
+    } else {
+        Ok(())
+    }
+}
+
+/// Checks that the backup and the cluster are still as the plan has found them. Returns the cluster, and the data of the backup.
+async fn check_unchanged(
+    context: Context<'_>,
+    plan: &Plan,
+) -> Result<(Inventory, Option<Opened>), Problem> {
+    let Context { aws, settings, .. } = context;
+    let mut catalog = Catalog::new(aws, settings, plan.cluster()).await?;
+    catalog
+        .state_store
+        .check(|name| plan.etcd_clusters().contains(name), Timestamp::now())?;
+    let backup = match write::open_backup(&mut catalog, plan).await {
+        Err(Problem::BackupChanged(_)) => Err(outdated(plan, Outdated::OtherData)),
+        backup => backup,
+    }?;
+    let copied = plan
+        .new_volumes()
+        .filter_map(|(_, new)| new.copy_of.clone())
+        .collect_vec();
+    let found = ec2::snapshots_by_id(aws, &copied).await?;
+    if found.into_iter().filter(Snapshot::is_usable).count() < copied.len() {
+        return Err(outdated(plan, Outdated::OtherData));
+    }
+    let inventory = Inventory::read(aws, plan.cluster()).await?;
+    if !has_same_volumes(plan, &inventory) {
+        return Err(outdated(plan, Outdated::OtherVolumes));
+    }
+    obstacles::check_masters(aws, &inventory, |id| plan.old_volumes().contains(id)).await?;
+    Ok((inventory, backup))
+}
+
+/// Whether the members have the volumes that the plan knows. An unfinished restore may have added its own since.
+fn has_same_volumes(plan: &Plan, inventory: &Inventory) -> bool {
+    let by_member = inventory.volumes_by_member(plan.cluster());
+    let mut of_members = plan
+        .members
+        .keys()
+        .filter_map(|key| by_member.get(key))
+        .flatten();
+    of_members
+        .all(|volume| plan.old_volumes().contains(&volume.id) || Origin::of(&volume.tags).is_some())
+        && plan.old_volumes().all(|id| inventory.volume(id).is_some())
+}
+
+fn outdated(plan: &Plan, why: Outdated) -> Problem {
+    Problem::PlanOutdated(plan.event.clone().into(), plan.id.clone(), why)
+}
+
+/// Begins a drill, and works on it. If another drill has begun meanwhile, this follows that one instead.
+pub async fn drill(
+    context: Context<'_>,
+    plan: Plan,
+    mut backup: Option<Opened>,
+) -> Result<Record<Restore>, Problem> {
+    loop {
+        let (mut drills, now) = (
+            context.records.drills(plan.cluster()).await?,
+            Timestamp::now(),
+        );
+        if let Some(unfinished) = drills.unfinished() {
+            let backup = backup.take().filter(|_| *unfinished.id() == plan.id);
+            return follow(context, &drills.key, unfinished.id(), backup).await;
+        }
+        drills.begin(
+            Restore {
+                is_drill: true,
+                ..Restore::new(plan.clone(), now)
+            },
+            now,
+        );
+        context.records.save(&mut drills).await?;
+    }
+}
+
+/// Goes on with a restore of a record, also after a problem. Does nothing if it is over, or if somebody else is at work.
+pub async fn go_on(
+    context: Context<'_>,
+    record: Record<Restore>,
+    id: &RestoreId,
+) -> Result<Record<Restore>, Problem> {
+    if record
+        .unfinished()
+        .is_none_or(|unfinished| unfinished.id() != id)
+        || record.is_locked(Timestamp::now())
+    {
+        return Ok(record);
+    }
+    let key = record.key.clone();
+    Worker::new(context, record, None).run().await?;
+    follow(context, &key, id, None).await
+}
+
+/// Cancels the unfinished restore of a record, and deletes what it has created.
+///
+/// # Errors
+///
+/// If it has touched the cluster and has no problem, or if it has ended meanwhile.
+pub async fn cancel(
+    context: Context<'_>,
+    mut record: Record<Restore>,
+    id: &RestoreId,
+) -> Result<Record<Restore>, Problem> {
+    loop {
+        let (now, is_idle) = (Timestamp::now(), record.is_idle(Timestamp::now()));
+        let restore = record
+            .entries
+            .last_mut()
+            .filter(|latest| latest.id() == id && latest.is_unfinished());
+        let restore = restore.ok_or(Problem::NothingToCancel)?;
+        if restore.has_touched_cluster && restore.problem.take().is_none() && !is_idle {
+            return Err(Problem::TooLateToCancel(id.clone()));
+        }
+        restore.problem = None;
+        restore.cancel(Reason::Asked, now);
+        if context.records.save(&mut record).await? {
+            break;
+        }
+        record = context.records.read(&record.key).await?;
+    }
+    if record.unfinished().is_none() {
+        worker::announce(context, &record).await;
+    }
+    follow(context, &record.key, id, None).await
+}
+
+/// Ends the unfinished restore of a record if it has made no progress for two hours.
+pub async fn end_if_idle(
+    context: Context<'_>,
+    record: Record<Restore>,
+) -> Result<Record<Restore>, Problem> {
+    match record
+        .unfinished()
+        .filter(|_| record.is_idle(Timestamp::now()))
+    {
+        Some(idle) => go_on(context, record.clone(), idle.id()).await,
+        None => Ok(record),
+    }
+}
+
+/// Works on a restore whenever nobody else does, until it is over or has a problem, or until the time is up.
+pub async fn follow(
+    context: Context<'_>,
+    key: &str,
+    id: &RestoreId,
+    mut backup: Option<Opened>,
+) -> Result<Record<Restore>, Problem> {
+    loop {
+        let record: Record<Restore> = context
+            .patiently(|| async { Ok(context.records.read(key).await?) })
+            .await?;
+        if !record.find(id).is_some_and(Restore::is_running) || context.time_left() < LOOK_EVERY {
+            return Ok(record);
+        }
+        if record.is_locked(Timestamp::now()) {
+            sleep(LOOK_EVERY).await;
+        } else {
+            Worker::new(context, record, backup.take()).run().await?;
+        }
+    }
+}

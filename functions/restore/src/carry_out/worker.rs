@@ -1,0 +1,312 @@
+//! The loop of a restore: read, decide, save the record, take the step.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use etcd_backup_aws::sns::{self, Alert};
+use etcd_backup_aws::{Aws, ec2};
+use etcd_backup_backups::read::Opened;
+use etcd_backup_backups::state_store;
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::Action;
+use etcd_backup_core::problem::Problem;
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{Reason, Restore, Stage};
+use etcd_backup_core::step::{Leftovers, Step};
+use etcd_backup_core::tags::UNUSED;
+use jiff::{SignedDuration, Timestamp};
+use tokio::time::{sleep, timeout};
+
+use super::{act, step, write};
+use crate::inventory::Inventory;
+use crate::{Context, obstacles};
+
+/// How long a write to the record locks it. If an invocation is killed, the next one goes on within a minute.
+const LOCK: SignedDuration = SignedDuration::from_secs(50);
+const LOCK_RENEWED_EVERY: Duration = Duration::from_secs(10);
+/// The time before a step is repeated. EC2 may need some seconds to show a change.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Works on the latest restore of a record, as long as no other invocation writes that record.
+pub struct Worker<'a> {
+    context: Context<'a>,
+    /// The clients of the context, which count the bytes of the current step.
+    aws: Aws,
+    record: Record<Restore>,
+    /// The data of the backup, until it is written.
+    backup: Option<Opened>,
+}
+
+/// Why a step has ended early.
+enum Interruption {
+    /// Another invocation has written the record: it has cancelled or replaced the restore, or goes on with it.
+    TakenOver,
+    Problem(Problem),
+}
+
+impl<T: Into<Problem>> From<T> for Interruption {
+    fn from(problem: T) -> Self {
+        Self::Problem(problem.into())
+    }
+}
+
+impl<'a> Worker<'a> {
+    /// `record` must have an unfinished restore.
+    pub fn new(context: Context<'a>, record: Record<Restore>, backup: Option<Opened>) -> Self {
+        let aws = context.aws.with_own_count();
+        Self {
+            context,
+            aws,
+            record,
+            backup,
+        }
+    }
+
+    fn restore(&mut self) -> &mut Restore {
+        self.record.entries.last_mut().expect("it is unfinished")
+    }
+
+    /// Takes steps until the restore is over or has a problem, the time is up, or another invocation has taken over.
+    ///
+    /// # Errors
+    ///
+    /// Only if the record can't be saved. All other problems are in the record.
+    pub async fn run(mut self) -> Result<(), Problem> {
+        let (restore, now) = (self.restore(), Timestamp::now());
+        if restore.is_idle(now) {
+            restore.cancel(Reason::Idle, now);
+        } else if restore.cancelled.is_none() {
+            restore.problem = None;
+        }
+        while self.restore().is_running() {
+            let Ok(result) = timeout(self.context.time_left(), Box::pin(self.take_step())).await
+            else {
+                break;
+            };
+            match result {
+                Ok(()) => self.restore().outage = None,
+                Err(Interruption::TakenOver) => return Ok(()),
+                Err(Interruption::Problem(problem)) => self.note(problem).await,
+            }
+        }
+        self.record.locked_until = Some(Timestamp::now());
+        let (context, record) = (self.context, &self.record);
+        let unlock = || async { Ok(context.records.save(&mut record.clone()).await?) };
+        if context.patiently(unlock).await? && !self.restore().is_running() {
+            announce(context, &self.record).await;
+        }
+        Ok(())
+    }
+
+    async fn take_step(&mut self) -> Result<(), Interruption> {
+        if self.restore().is_idle(Timestamp::now()) && self.restore().cancelled.is_none() {
+            self.restore().cancel(Reason::Idle, Timestamp::now());
+            return Ok(());
+        }
+        self.save().await?;
+        self.announce_if_overdue().await?;
+        // The work gets a copy of the restore, because the record is saved meanwhile.
+        let (context, mut restore) = (self.context, self.restore().clone());
+        let (step, inventory) = self.keep_locked(decide(context, &restore), 0).await??;
+        if restore.is_drill && step.stage() > Some(Stage::CreatingVolumes) {
+            self.restore().cancel(Reason::DrillPassed, Timestamp::now());
+            return Ok(());
+        }
+        let is_repeated = restore.step.as_ref() == Some(&step);
+        if !is_repeated {
+            tracing::info!(restore = %restore.id(), ?step, "next step");
+            restore.begin_step(&step, Timestamp::now());
+            *self.restore() = restore.clone();
+            self.save().await?;
+        }
+
+        self.aws = context.aws.with_own_count();
+        let (aws, backup) = (self.aws.clone(), self.backup.take());
+        let bytes = write::bytes_to_transfer(&step, &restore, backup.is_some());
+        let must_pause = is_repeated || matches!(step, Step::Wait(_));
+        let act = act::take(
+            Context {
+                aws: &aws,
+                ..context
+            },
+            step,
+            &mut restore,
+            &inventory,
+            backup,
+        );
+        let result = self.keep_locked(act, bytes).await?;
+        // Even if the step has failed, some of its volumes may exist.
+        *self.restore() = restore;
+        result?;
+        if must_pause && self.restore().is_running() {
+            sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Notes a problem. A temporary one only delays the restore.
+    async fn note(&mut self, problem: Problem) {
+        let (restore, now) = (self.restore(), Timestamp::now());
+        if let Some(error) = problem.outage() {
+            tracing::warn!("{error}. This may be temporary, so the restore goes on.");
+            let since = restore.outage.take().map_or(now, |(since, _)| since);
+            restore.outage = Some((since, error.clone()));
+            // Only a restore that is needed waits for more than 5 minutes.
+            if restore.long_outage(now).is_none()
+                || !restore.is_drill && restore.cancelled.is_none()
+            {
+                return sleep(PAUSE).await;
+            }
+        }
+        restore.outage = None;
+        if restore.cancelled.is_some() {
+            let error = if let Problem::Aws(error) = problem {
+                Some(error)
+            } else {
+                None
+            };
+            return act::end(restore, leftovers_in_record(restore), error, now);
+        }
+        restore.problem = Some(problem);
+        if restore.is_drill {
+            restore.cancel(Reason::DrillFailed, now);
+        }
+    }
+
+    /// Saves the record, and locks it.
+    async fn save(&mut self) -> Result<(), Interruption> {
+        self.record.locked_until = Some(Timestamp::now() + LOCK);
+        let is_saved = self.context.records.save(&mut self.record).await?;
+        if is_saved {
+            Ok(())
+        } else {
+            Err(Interruption::TakenOver)
+        }
+    }
+
+    /// Keeps the record locked during some work, and writes to it how many of the expected bytes have been transferred.
+    async fn keep_locked<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        expected_bytes: u64,
+    ) -> Result<T, Interruption> {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(done) = timeout(LOCK_RENEWED_EVERY, &mut work).await {
+                return Ok(done);
+            }
+            self.restore().transferred =
+                (expected_bytes > 0).then_some((self.aws.transferred_bytes(), expected_bytes));
+            self.save().await?;
+        }
+    }
+
+    /// Tells people once that a restore takes unusually long.
+    async fn announce_if_overdue(&mut self) -> Result<(), Interruption> {
+        let restore = self.restore();
+        if restore.is_overdue(Timestamp::now())
+            && !restore.is_delay_announced
+            && restore.cancelled.is_none()
+        {
+            restore.is_delay_announced = true;
+            self.save().await?;
+            announce(self.context, &self.record).await;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the state in AWS, and decides the next step. Checks that a step that changes the cluster is still safe.
+async fn decide(context: Context<'_>, restore: &Restore) -> Result<(Step, Inventory), Problem> {
+    let inventory = read(context, restore).await?;
+    let step = step::next(restore, &inventory, context.settings, Timestamp::now())?;
+    let gives_up_masters = matches!(step, Step::Keep(_) | Step::Untag(_) | Step::Terminate(_));
+    if restore.is_drill || !gives_up_masters && !matches!(step, Step::Tag(_)) {
+        return Ok((step, inventory));
+    }
+    if gives_up_masters {
+        obstacles::check_masters(context.aws, &inventory, |id| restore.has_volume(id)).await?;
+    }
+    let (plan, now) = (&restore.plan, Timestamp::now());
+    let store = state_store::read(context.aws, context.settings, plan.cluster()).await;
+    store.check(|name| plan.etcd_clusters().contains(name), now)?;
+    match store.failure {
+        Some(error) if error.is_transient && restore.long_outage(now).is_none() => {
+            Err(error.into())
+        }
+        _ => Ok((step, inventory)),
+    }
+}
+
+/// Reads what the next step depends on.
+async fn read(context: Context<'_>, restore: &Restore) -> Result<Inventory, AwsError> {
+    let (aws, cluster) = (context.aws, restore.plan.cluster());
+    if restore.cancelled.is_some() {
+        let own = || ec2::has_tag(UNUSED, restore.id().as_str());
+        let (volumes, snapshots) =
+            tokio::try_join!(ec2::volumes(aws, own()), ec2::snapshots(aws, own(), None))?;
+        return Ok(Inventory {
+            volumes,
+            snapshots,
+            ..Inventory::default()
+        });
+    }
+    let uncreated = restore.volumes.values().filter(|new| new.id.is_none());
+    let snapshots = Vec::from_iter(uncreated.filter_map(|new| new.snapshot.clone()));
+    let (mut inventory, snapshots) = tokio::try_join!(
+        Inventory::read(aws, cluster),
+        ec2::snapshots_by_id(aws, &snapshots)
+    )?;
+    inventory.snapshots = snapshots;
+    if restore.stage == Stage::StartingEtcd {
+        inventory.state_store = state_store::read(aws, context.settings, cluster).await;
+    }
+    Ok(inventory)
+}
+
+/// What a cancelled restore may have left, if EC2 can't be asked or refuses to delete it.
+fn leftovers_in_record(restore: &Restore) -> Leftovers {
+    if let Some(Step::Delete(leftovers)) = &restore.step {
+        return leftovers.clone();
+    }
+    let written = restore
+        .volumes
+        .values()
+        .filter(|_| restore.plan.data.is_some());
+    Leftovers {
+        volumes: restore.new_volumes().cloned().collect(),
+        snapshots: written.filter_map(|new| new.snapshot.clone()).collect(),
+    }
+}
+
+/// Sends the status of the latest restore to the alert topic. Whoever began it may no longer look.
+pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
+    let Some(restore) = record.latest() else {
+        return;
+    };
+    let status = context.report(Action::Status).of_restore(record, restore);
+    if restore.is_drill {
+        // The audit reports a failed drill. This line is the evidence for auditors.
+        let (cluster, drill, backup) = (&status.cluster, &status.restore_id, &status.backup.id);
+        let (passed, problem) = (status.stage == Stage::Done, status.problem.as_deref());
+        return tracing::info!(%cluster, %drill, %backup, passed, seconds = status.seconds, problem, "drill ended");
+    }
+    let what = match (restore.stage, restore.serves) {
+        (Stage::Replaced, _) => return,
+        (Stage::Done, Some(false)) => "is done, but etcd doesn't serve",
+        (Stage::Done, _) => "is done",
+        (Stage::Cancelled, _) => "was cancelled",
+        _ if restore.is_running() => "takes unusually long",
+        _ => "has a problem",
+    };
+    let alert = Alert {
+        subject: format!("The restore of {} {what}", status.cluster),
+        text: status.text,
+        next_steps: Vec::new(),
+    };
+    if let Some(topic) = &context.settings.alert_topic_arn
+        && let Err(error) = sns::publish(context.aws, topic, &alert).await
+    {
+        tracing::warn!("{error}");
+    }
+}

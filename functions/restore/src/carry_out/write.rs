@@ -1,0 +1,229 @@
+//! Writes the data of new members to snapshots, and reads it back.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use etcd_backup_aws::Aws;
+use etcd_backup_aws::ebs::{CALLS_MAX, Ebs};
+use etcd_backup_backups::catalog::Catalog;
+use etcd_backup_backups::read::{Hasher, OpenError, Opened, in_thread, sha256};
+use etcd_backup_backups::snapshot_volume::{BlocksChecksum, SnapshotVolume};
+use etcd_backup_core::ids::{MemberKey, SnapshotId};
+use etcd_backup_core::plan::Plan;
+use etcd_backup_core::problem::Problem;
+use etcd_backup_core::restore::{Checksums, Restore};
+use etcd_backup_core::step::Step;
+use etcd_data::ReadError;
+use etcd_data::database::write_database;
+use etcd_data::member::{Member, NewCluster};
+use etcd_data::volume::copy_database;
+use futures::future::join_all;
+use futures::stream::{self, StreamExt, TryStreamExt};
+use jiff::Timestamp;
+use tokio::sync::{Mutex, mpsc};
+
+use crate::{Context, tags};
+
+/// Restores that run in the same process take turns with their databases, because the disk only has room for one.
+pub static DISK: Mutex<()> = Mutex::const_new(());
+
+/// Reads the backup of a plan again. `None` if volumes are copied.
+///
+/// # Errors
+///
+/// If it can't be read any more, or has other data than at the time of the plan.
+pub async fn open_backup(
+    catalog: &mut Catalog<'_>,
+    plan: &Plan,
+) -> Result<Option<Opened>, Problem> {
+    let Some(data) = &plan.data else {
+        return Ok(None);
+    };
+    match (
+        catalog.open(&plan.backup).await?,
+        &catalog.state_store.failure,
+    ) {
+        (Some(opened), _) if opened.facts.sha256 == data.facts.sha256 => Ok(Some(opened)),
+        (None, Some(error)) if error.is_transient && plan.backup.source.kind() == "kops" => {
+            Err(error.clone().into())
+        }
+        _ => {
+            catalog.backups.all = vec![plan.backup.clone()];
+            Err(Problem::BackupChanged(catalog.backups.unusable(None)))
+        }
+    }
+}
+
+/// At most how many bytes a step sends and receives.
+pub fn bytes_to_transfer(step: &Step, restore: &Restore, has_backup: bool) -> u64 {
+    let copies = match step {
+        Step::Write(members) => {
+            members.iter().filter(|key| key.is_main()).count() + usize::from(!has_backup)
+        }
+        Step::ReadBack(_) => 1,
+        _ => 0,
+    };
+    restore
+        .plan
+        .data
+        .as_ref()
+        .map_or(0, |data| data.facts.size_bytes * copies as u64)
+}
+
+/// Writes a snapshot with the new data for each of these members. Only `main` gets the data of the backup.
+pub async fn snapshots(
+    context: Context<'_>,
+    restore: &mut Restore,
+    members: &BTreeSet<MemberKey>,
+    mut backup: Option<Opened>,
+) -> Result<(), Problem> {
+    let (aws, _turn) = (context.aws, DISK.lock().await);
+    if backup.is_none() {
+        let mut catalog = Catalog::new(aws, context.settings, restore.plan.cluster()).await?;
+        backup = open_backup(&mut catalog, &restore.plan).await?;
+    }
+    let Opened {
+        database, objects, ..
+    } = backup.expect("copies have their snapshots from the start");
+    restore.changes = objects.changes(aws, restore.plan.cluster()).await?;
+    let revision = restore.revision;
+    let databases = in_thread(move || {
+        let (main, empty) = (tempfile::tempfile()?, tempfile::tempfile()?);
+        write_database(Some(&database), revision, &main)?;
+        write_database(None, revision, &empty)?;
+        Ok((sha256(&main)?, Arc::new(main), Arc::new(empty)))
+    });
+    let (checksum, main, empty) = databases.await.map_err(disk_failed)?;
+
+    let written = members.iter().map(|key| {
+        snapshot(
+            aws,
+            restore,
+            key,
+            if key.is_main() { &main } else { &empty },
+        )
+    });
+    // If one fails, the others needn't be written again.
+    let mut result = Ok(());
+    for (key, written) in members.iter().zip(join_all(written).await) {
+        let new = restore.volumes.get_mut(key).expect("it gets a volume");
+        match written {
+            Ok((id, blocks)) => {
+                (new.snapshot, new.asked_at) = (Some(id), Timestamp::now());
+                new.unverified = key.is_main().then(|| Checksums {
+                    database: checksum.clone(),
+                    blocks,
+                });
+            }
+            Err(problem) => result = Err(problem),
+        }
+    }
+    result
+}
+
+/// Writes the snapshot of one member. Also returns the checksum of its blocks.
+async fn snapshot(
+    aws: &Aws,
+    restore: &Restore,
+    key: &MemberKey,
+    database: &Arc<File>,
+) -> Result<(SnapshotId, String), Problem> {
+    let plan = &restore.plan;
+    // All members must have the same list.
+    let peers = Vec::from_iter(
+        plan.new_volumes()
+            .filter(|(peer, _)| peer.etcd_cluster == key.etcd_cluster),
+    );
+    let index = peers
+        .iter()
+        .position(|(peer, _)| *peer == key)
+        .expect("it gets a volume");
+    let members = peers.iter().filter_map(|(peer, _)| {
+        Member::new(
+            plan.cluster().as_str(),
+            peer.etcd_cluster.as_str(),
+            &peer.member,
+        )
+    });
+    let cluster = NewCluster {
+        token: plan.id.to_string(),
+        id: restore.revision,
+        members: members.collect(),
+        etcd_version: plan
+            .data
+            .as_ref()
+            .map(|data| data.etcd_version.clone())
+            .unwrap_or_default(),
+    };
+    let (ebs, new, database) = (Ebs::new(aws), peers[index].1, database.clone());
+    let (size_gib, tags) = (new.kind.size_gib, tags::of_written_snapshot(restore));
+    let id = ebs
+        .start_snapshot(size_gib, new.encryption.as_ref(), &tags)
+        .await
+        .map_err(Problem::WriteRefused)?;
+
+    let (sender, mut receiver) = mpsc::channel(1);
+    let make_blocks = in_thread(move || {
+        let mut checksum = BlocksChecksum::default();
+        let written = cluster.write_volume(
+            index,
+            size_gib.unsigned_abs().into(),
+            &database,
+            |index, block| {
+                checksum.add(index, &block);
+                sender
+                    .blocking_send((index, block))
+                    .map_err(|_| io::Error::other("nobody sends the blocks any more"))
+            },
+        );
+        written.map_err(|error| ReadError::Unreadable(error.to_string()))?;
+        Ok(checksum.finish())
+    });
+    let send_blocks = stream::poll_fn(move |context| receiver.poll_recv(context))
+        .map(|(index, block)| ebs.put_block(&id, index, block))
+        .buffer_unordered(CALLS_MAX / 2)
+        .try_fold(0, async |count, ()| Ok(count + 1));
+    let (checksum, count) = tokio::try_join!(async { Ok(make_blocks.await) }, send_blocks)
+        .map_err(Problem::WriteRefused)?;
+    let checksum = checksum.map_err(disk_failed)?;
+    ebs.complete_snapshot(&id, count)
+        .await
+        .map_err(Problem::WriteRefused)?;
+    Ok((id, checksum))
+}
+
+fn disk_failed(error: ReadError) -> Problem {
+    Problem::DiskFailed(error.to_string())
+}
+
+/// Reads the database out of a written snapshot, as a later restore would, and compares it and all other blocks.
+///
+/// # Errors
+///
+/// If they differ. The restore then has no snapshot for this member any more.
+pub async fn read_back(aws: &Aws, restore: &mut Restore, key: &MemberKey) -> Result<(), Problem> {
+    let new = restore.volumes.get_mut(key).expect("it gets a volume");
+    let found = SnapshotVolume::read(
+        aws,
+        new.snapshot.as_ref().expect("it is written"),
+        |volume| {
+            let mut database = Hasher::default();
+            copy_database(volume, &mut database)?;
+            Ok(Checksums {
+                database: database.finish(),
+                blocks: volume.checksum()?,
+            })
+        },
+    );
+    let found = match found.await {
+        Err(OpenError::Aws(error)) => return Err(Problem::WriteRefused(error)),
+        found => found.ok(),
+    };
+    if found == new.unverified.take() {
+        return Ok(());
+    }
+    new.snapshot = None;
+    Err(Problem::ReadBackDiffers(key.clone()))
+}

@@ -1,0 +1,147 @@
+//! Finds what would keep a restore from replacing the masters and their volumes safely.
+//!
+//! A plan checks this, and a restore checks it again before it changes the cluster.
+
+use std::collections::BTreeSet;
+
+use etcd_backup_aws::{Aws, masters};
+use etcd_backup_core::cluster::{Volume, has_etcd_tag};
+use etcd_backup_core::corrections::{WrongTags, member_tag_keys};
+use etcd_backup_core::ids::{InstanceId, VolumeId};
+use etcd_backup_core::plan::Plan;
+use etcd_backup_core::problem::{Duplicate, Obstacle, Problem};
+use etcd_backup_core::settings::Settings;
+use etcd_backup_core::tags::{Membership, owner};
+use etcd_backup_core::text::Limited;
+
+use crate::inventory::Inventory;
+
+/// Auto Scaling replaces a master only if none of these processes is suspended.
+const REPLACING_PROCESSES: [&str; 4] = ["Launch", "Terminate", "HealthCheck", "ReplaceUnhealthy"];
+
+/// Checks that the masters can be replaced without losing a volume. `is_own` says whether the restore knows a volume.
+pub async fn check_masters(
+    aws: &Aws,
+    inventory: &Inventory,
+    is_own: impl Fn(&VolumeId) -> bool,
+) -> Result<(), Problem> {
+    check_attachments(inventory, is_own)?;
+    let protected = masters::protected(aws, &inventory.masters).await?;
+    let mut found = obstacles(inventory, &protected);
+    let ids: BTreeSet<InstanceId> = inventory.masters.keys().cloned().collect();
+    if found.is_empty() && !ids.is_empty() && !masters::may_terminate(aws, &ids).await? {
+        found.push(Obstacle::Forbidden);
+    }
+    if found.is_empty() {
+        Ok(())
+    } else {
+        Err(Problem::Masters(found.into_iter().collect()))
+    }
+}
+
+/// Checks that masters find no other volumes for the restored etcd clusters than those that the restore knows.
+pub fn check_duplicates(
+    plan: &Plan,
+    inventory: &Inventory,
+    is_own: impl Fn(&VolumeId) -> bool,
+    settings: &Settings,
+) -> Result<(), Problem> {
+    let unknown = inventory
+        .volumes
+        .iter()
+        .filter(|volume| plan.masters_find(volume) && !is_own(&volume.id));
+    let duplicates: Limited<_, _> = unknown
+        .map(|volume| duplicate(volume, plan, inventory, settings))
+        .collect();
+    if duplicates.is_empty() {
+        Ok(())
+    } else {
+        Err(Problem::Duplicates(duplicates))
+    }
+}
+
+/// What is wrong with a volume that masters must not find.
+fn duplicate(
+    volume: &Volume,
+    plan: &Plan,
+    inventory: &Inventory,
+    settings: &Settings,
+) -> Duplicate {
+    let id = volume.id.clone();
+    match Membership::of(&volume.tags) {
+        Some(Ok(Membership { cluster, key, .. })) if cluster == *plan.cluster() => {
+            Duplicate::Second {
+                id,
+                key,
+                tags: member_tag_keys(volume, settings),
+                master: inventory
+                    .attachment_to_master(volume)
+                    .map(|to| to.instance.clone()),
+            }
+        }
+        // It isn't a member of this cluster, or it is one that a wrong tag hides from the restore.
+        _ => {
+            let cluster_of = |volume: &Volume| owner(&volume.tags).map(|(cluster, _)| cluster);
+            let others = inventory
+                .volumes
+                .iter()
+                .filter(|other| other.id != id && cluster_of(other) == cluster_of(volume));
+            let wrong = WrongTags::find(&volume.tags, others.map(|other| &other.tags).collect());
+            Duplicate::Mistagged(id, wrong)
+        }
+    }
+}
+
+/// Checks that no etcd volume is deleted with its instance, and that only masters have the volumes of the restore.
+fn check_attachments(
+    inventory: &Inventory,
+    is_own: impl Fn(&VolumeId) -> bool,
+) -> Result<(), Problem> {
+    for Volume {
+        id,
+        attachment,
+        tags,
+        ..
+    } in &inventory.volumes
+    {
+        let Some(attachment) = attachment else {
+            continue;
+        };
+        if attachment.delete_on_termination && (is_own(id) || has_etcd_tag(tags)) {
+            return Err(Problem::VolumeWouldBeDeleted(
+                id.clone(),
+                attachment.clone(),
+            ));
+        }
+        if is_own(id) && !inventory.masters.contains_key(&attachment.instance) {
+            return Err(Problem::AttachedElsewhere(
+                id.clone(),
+                attachment.instance.clone(),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Finds everything that would keep autoscaling groups from replacing the masters. `protected` masters can't be terminated.
+fn obstacles(inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<Obstacle> {
+    let (groups, mut obstacles) = (&inventory.groups, Vec::new());
+    if !groups.iter().any(|group| group.runs_etcd) {
+        obstacles.push(Obstacle::NoGroup);
+    }
+    obstacles.extend(protected.iter().cloned().map(Obstacle::Protected));
+    for (id, master) in &inventory.masters {
+        let has_group = groups.iter().any(|group| group.instances.contains(id));
+        if !master.is_terminating && master.runs_etcd && !has_group {
+            obstacles.push(Obstacle::WithoutGroup(id.clone()));
+        }
+    }
+    for group in groups {
+        let mut suspended = group.suspended_processes.clone();
+        suspended.retain(|process| REPLACING_PROCESSES.contains(&process.as_str()));
+        if !suspended.is_empty() {
+            obstacles.push(Obstacle::Suspended(group.name.clone(), suspended));
+        }
+    }
+    obstacles
+}

@@ -1,0 +1,216 @@
+//! What the function does every minute: it goes on with restores that nobody works on, or else makes the checks that are due.
+//!
+//! One invocation never does both, because a check that crashes the process must not stop a restore.
+
+use std::collections::BTreeMap;
+
+use etcd_backup_aws::{ec2, masters};
+use etcd_backup_backups::catalog::Catalog;
+use etcd_backup_backups::records::Remembered;
+use etcd_backup_core::cluster::clusters;
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::problem::Problem;
+use etcd_backup_core::record::Check;
+use etcd_backup_core::restore::Restore;
+use etcd_backup_core::schedule::SnapshotSchedule;
+use etcd_backup_core::settings::Settings;
+use etcd_backup_core::tags::{ETCD, OFF};
+use etcd_backup_core::warning::Warning;
+use futures::future::join_all;
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+
+use crate::carry_out::{self, Worker};
+use crate::{Context, plan};
+
+/// DLM starts within an hour of each run. The audit, half an hour later, reports what the checks have found.
+const CHECKED_AFTER: SignedDuration = SignedDuration::from_hours(1);
+/// With less time than this, an invocation leaves a check to the next one.
+const CHECK_SECONDS_MIN: u64 = 10 * 60;
+
+/// Handles an invocation by the schedule.
+pub async fn run(context: Context<'_>) -> Result<(), AwsError> {
+    let (all, now) = (context.records.all().await?, Timestamp::now());
+    let restores = all
+        .values()
+        .map(|remembered| &remembered.restores)
+        .filter(|record| record.needs_work(now));
+    let workers = restores
+        .map(|record| Worker::new(context, record.clone(), None).run())
+        .collect_vec();
+    if !workers.is_empty() {
+        join_all(workers).await.into_iter().for_each(log_failure);
+        return Ok(());
+    }
+    if let Some(drills) = all
+        .values()
+        .map(|remembered| &remembered.drills)
+        .find(|record| record.needs_work(now))
+    {
+        log_failure(Worker::new(context, drills.clone(), None).run().await);
+    }
+    // One after the other, because each backup takes room on the disk.
+    let nothing = Remembered::default();
+    for (index, (cluster, found)) in find_clusters(context).await?.iter().enumerate() {
+        let remembered = all.get(cluster).unwrap_or(&nothing);
+        let has_time = index == 0 || context.time_left().as_secs() >= CHECK_SECONDS_MIN;
+        let with_drill = !found.is_off && is_drill_due(remembered, context.settings, now);
+        if has_time && is_check_due(remembered, found, with_drill, context.settings, now) {
+            let previous = remembered.checks.latest().map(|check| check.began_at);
+            log_failure(check(context, cluster, Some(previous), with_drill).await);
+        }
+    }
+    Ok(())
+}
+
+fn log_failure(result: Result<(), Problem>) {
+    if let Err(problem) = result {
+        tracing::warn!("{problem:?}");
+    }
+}
+
+/// What EC2 shows of a cluster that exists.
+#[derive(Default)]
+struct Found {
+    /// When the newest volume of `main` was created.
+    changed_at: Timestamp,
+    /// Whether somebody has switched its audit off.
+    is_off: bool,
+}
+
+/// The clusters that have volumes of `main`, or autoscaling groups of masters. A lost cluster has only the latter.
+async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
+    let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
+    let (volumes, with_masters) = tokio::try_join!(
+        ec2::volumes(context.aws, etcd_tag),
+        masters::clusters(context.aws)
+    )?;
+    let mut found: BTreeMap<_, _> = with_masters
+        .into_iter()
+        .map(|cluster| (cluster, Found::default()))
+        .collect();
+    for (cluster, etcd) in clusters(&volumes, []) {
+        let mut volumes = etcd.volumes.values().flatten();
+        let changed_at = volumes
+            .clone()
+            .map(|volume| volume.created)
+            .max()
+            .unwrap_or_default();
+        let is_off = volumes.all(|volume| volume.tags.get(OFF).is_some_and(|value| value == "off"));
+        found.insert(cluster, Found { changed_at, is_off });
+    }
+    Ok(found)
+}
+
+/// A cluster is checked once a day after the daily snapshots, and as soon as `main` has new volumes.
+///
+/// While its first drill waits for a first backup, it is checked every hour.
+fn is_check_due(
+    remembered: &Remembered,
+    found: &Found,
+    with_drill: bool,
+    settings: &Settings,
+    now: Timestamp,
+) -> bool {
+    if remembered
+        .restores
+        .latest()
+        .is_some_and(Restore::is_running)
+        || remembered.checks.is_locked(now)
+    {
+        return false;
+    }
+    let Some(latest) = remembered.checks.latest() else {
+        return true;
+    };
+    let once_a_day = SnapshotSchedule {
+        interval_hours: 24,
+        ..settings.daily
+    };
+    let due_at = once_a_day.latest_run(now - CHECKED_AFTER) + CHECKED_AFTER;
+    let awaits_backup = with_drill
+        && remembered.drills.latest().is_none()
+        && matches!(latest.outcome, Err(Problem::NoBackup(_)));
+    latest.began_at < due_at.max(found.changed_at)
+        || awaits_backup && now >= latest.began_at + CHECKED_AFTER
+}
+
+/// The first check of a cluster is a drill, and then one in each interval. Not if the last one has left something behind.
+fn is_drill_due(remembered: &Remembered, settings: &Settings, now: Timestamp) -> bool {
+    // The daily checks aren't exactly a day apart.
+    let interval = SignedDuration::from_hours(i64::from(settings.drill_interval_days) * 24 - 1);
+    let allows_next = |drill: &Restore| {
+        let has_leftovers = drill
+            .warnings
+            .iter()
+            .any(|warning| matches!(warning, Warning::NotDeleted(..)));
+        !drill.is_unfinished() && !has_leftovers && now >= drill.started_at + interval
+    };
+    settings.drill_interval_days > 0
+        && remembered.restores.unfinished().is_none()
+        && remembered.drills.latest().is_none_or(allows_next)
+}
+
+/// Makes a plan, and records the outcome as the cluster's check. Then it may go on as a drill.
+///
+/// With `after`, it only does that if the latest check is still the one that began then. Another invocation may be faster.
+pub async fn check(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    after: Option<Option<Timestamp>>,
+    with_drill: bool,
+) -> Result<(), Problem> {
+    let (mut checks, began_at) = (context.records.checks(cluster).await?, Timestamp::now());
+    if after.is_some_and(|after| after != checks.latest().map(|check| check.began_at)) {
+        return Ok(());
+    }
+    // If this invocation crashes, the check counts as failed when the lock ends. Until then, the one before it counts.
+    checks.entries = Vec::from_iter(checks.entries.pop());
+    checks.entries.push(Check {
+        began_at,
+        outcome: Err(Problem::CheckUnfinished),
+    });
+    checks.locked_until = Some(
+        context
+            .deadline
+            .min(began_at + SignedDuration::from_mins(15)),
+    );
+    if !context.records.save(&mut checks).await? {
+        return Ok(());
+    }
+    let (outcome, backup) = match plan::make(context, &Event::new(Action::Plan, cluster)).await {
+        Ok((plan, backup)) => (Ok(plan), backup.filter(|_| with_drill)),
+        Err(problem) => (Err(problem), None),
+    };
+    log_failure(read_newest_of_each_source(context, cluster).await);
+    (checks.entries, checks.locked_until) = (
+        vec![Check {
+            began_at,
+            outcome: outcome.clone(),
+        }],
+        None,
+    );
+    context
+        .patiently(|| async { Ok(context.records.save(&mut checks.clone()).await?) })
+        .await?;
+    if let (Ok(plan), true) = (outcome, with_drill) {
+        carry_out::drill(context, plan, backup).await?;
+    }
+    Ok(())
+}
+
+/// A daily check also reads the backups of the other members, because these may show problems of the running etcd.
+async fn read_newest_of_each_source(
+    context: Context<'_>,
+    cluster: &ClusterName,
+) -> Result<(), Problem> {
+    let mut catalog = Catalog::new(context.aws, context.settings, cluster).await?;
+    let all = catalog.backups.all.clone();
+    let completed = all.iter().filter(|backup| !backup.is_pending);
+    for backup in completed.unique_by(|backup| &backup.source).collect_vec() {
+        catalog.facts(backup).await?;
+    }
+    Ok(())
+}

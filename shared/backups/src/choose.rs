@@ -1,0 +1,207 @@
+//! Chooses the backup that an event asks for. The rules are in [`etcd_backup_core::backup`]; this reads what they ask for.
+
+use etcd_backup_aws::ec2;
+use etcd_backup_core::backup::{Backup, Doubt, Next, Verdict};
+use etcd_backup_core::cluster::{Snapshot, SnapshotState};
+use etcd_backup_core::event::Event;
+use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
+use etcd_backup_core::problem::{NoBackup, Problem};
+use etcd_backup_core::tags::{CLUSTER, RESTORE, cluster_of};
+use etcd_backup_core::warning::{Doubtful, Warning};
+
+use crate::catalog::Catalog;
+use crate::read::Opened;
+
+/// The backup to use.
+#[derive(Debug)]
+pub struct Choice {
+    /// Which one it is.
+    pub backup: Backup,
+    /// Its data.
+    pub opened: Opened,
+    /// What people should know about the choice.
+    pub warnings: Vec<Warning>,
+}
+
+/// Chooses and opens the good backup with the newest data, of those that the fields `at` and `backup` allow.
+///
+/// # Errors
+///
+/// If there is no good backup, or if it is doubtful and the event doesn't ask for it.
+pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
+    let named = named(catalog, event).await?;
+    let is_allowed = |backup: &Backup, _: Option<&str>| match event.backup {
+        Some(_) => named.contains(&backup.id),
+        None => event.at.is_none_or(|at| backup.at <= at),
+    };
+    loop {
+        let allowed = catalog.read_newest(is_allowed).await?;
+        let Next::Take(backup, _) = allowed.newest() else {
+            return Err(match &allowed.all[..] {
+                [
+                    Backup {
+                        id: BackupId::Snapshot(id),
+                        is_pending: true,
+                        ..
+                    },
+                    ..,
+                ] if event.backup.is_some() => Problem::SnapshotPending(id.clone()),
+                _ => Problem::NoBackup(Box::new(NoBackup {
+                    unusable: allowed.unusable(None),
+                    has_unreadable: allowed.has_unreadable(),
+                    has_volumes: false,
+                    state_store_failure: catalog.state_store.failure.clone(),
+                })),
+            });
+        };
+        // If it can't be read any more, the next round takes another one.
+        let Some(opened) = catalog.open(backup).await? else {
+            continue;
+        };
+        let mut warnings = doubts(catalog, event, backup).await?;
+        let passed_over = allowed.unusable(Some(backup));
+        if !passed_over.is_empty() {
+            warnings.push(Warning::PassedOver(backup.at, passed_over));
+        }
+        let backup = backup.clone();
+        return Ok(Choice {
+            backup,
+            opened,
+            warnings,
+        });
+    }
+}
+
+/// Finds out whether etcd had lost its data before a backup. That is a problem, unless the event asks for a certain backup.
+async fn doubts(
+    catalog: &mut Catalog<'_>,
+    event: &Event,
+    backup: &Backup,
+) -> Result<Vec<Warning>, Problem> {
+    let doubtful = |earlier| Doubtful {
+        backup: backup.clone(),
+        earlier,
+    };
+    if event.backup.is_some() {
+        let is_doubtful = catalog.backups.is_doubtful(backup);
+        return Ok(Vec::from_iter(
+            is_doubtful.then(|| Warning::Doubtful(doubtful(None))),
+        ));
+    }
+    let doubtful = loop {
+        match catalog.backups.doubt(backup) {
+            Doubt::Unknown(older) => drop(catalog.facts(&older.clone()).await?),
+            Doubt::No => break None,
+            Doubt::Yes(None) => break Some(doubtful(None)),
+            Doubt::Yes(Some(last)) => {
+                break Some(doubtful(Some(
+                    newest_of_same_cluster(last.clone(), catalog).await?,
+                )));
+            }
+        }
+    };
+    let mut warnings = match doubtful {
+        Some(doubtful) if event.at.is_none() => return Err(Problem::Doubtful(doubtful.into())),
+        doubtful => Vec::from_iter(doubtful.map(Warning::Doubtful)),
+    };
+    let is_unreadable = |older: &Backup| {
+        matches!(
+            catalog.backups.known.get(&older.id),
+            Some(Verdict::Unreadable(_))
+        )
+    };
+    let unreadable = catalog
+        .backups
+        .filter(|older| older.at < backup.at && is_unreadable(older));
+    if !unreadable.all.is_empty() {
+        warnings.push(Warning::OlderUnreadable(unreadable.unusable(None)));
+    }
+    Ok(warnings)
+}
+
+/// The backup with the newest data of a Kubernetes cluster. Its last backup may be of a member that was cut off.
+async fn newest_of_same_cluster(
+    last: Backup,
+    catalog: &mut Catalog<'_>,
+) -> Result<Backup, Problem> {
+    let own = catalog.backups.kubernetes_id(&last).map(str::to_owned);
+    let is_same = |backup: &Backup, id: Option<&str>| {
+        backup.at <= last.at && (id.is_none() || id == own.as_deref())
+    };
+    match catalog.read_newest(is_same).await?.newest() {
+        Next::Take(backup, _) => Ok(backup.clone()),
+        _ => Ok(last),
+    }
+}
+
+/// The backups that the field `backup` of an event stands for. Adds them to the catalog if it lacks them.
+async fn named(catalog: &mut Catalog<'_>, event: &Event) -> Result<Vec<BackupId>, Problem> {
+    let Some(id) = &event.backup else {
+        return Ok(Vec::new());
+    };
+    if catalog.backups.all.iter().any(|backup| backup.id == *id) {
+        return Ok(vec![id.clone()]);
+    }
+    let found = match id {
+        BackupId::Restore(restore) => way_back(catalog, restore).await?,
+        BackupId::Snapshot(snapshot) => {
+            ec2::snapshots_by_id(catalog.aws, std::slice::from_ref(snapshot)).await?
+        }
+        BackupId::Kops(_) => Vec::new(),
+    };
+    if found.is_empty() {
+        return Err(Problem::UnknownBackup(
+            id.clone(),
+            catalog.state_store.failure.clone(),
+        ));
+    }
+    for snapshot in &found {
+        check_readable(snapshot, &catalog.cluster)?;
+    }
+    let backups: Vec<Backup> = found.iter().map(Backup::of_snapshot).collect();
+    let ids = backups.iter().map(|backup| backup.id.clone()).collect();
+    catalog.backups.add(backups);
+    catalog.snapshots.extend(found);
+    Ok(ids)
+}
+
+/// The usable snapshots that a restore has taken of the volumes that it replaced. Their tags show that, so no record is needed.
+///
+/// # Errors
+///
+/// If there are none.
+pub async fn way_back(catalog: &Catalog<'_>, id: &RestoreId) -> Result<Vec<Snapshot>, Problem> {
+    let is_taken_by_it = |snapshot: &&Snapshot| {
+        snapshot
+            .tags
+            .get(RESTORE)
+            .is_some_and(|by| by == id.as_str())
+    };
+    let taken = catalog.snapshots.iter().filter(is_taken_by_it);
+    let usable = Vec::from_iter(taken.filter(|snapshot| snapshot.is_usable()).cloned());
+    if !usable.is_empty() {
+        return Ok(usable);
+    }
+    match catalog.records.restores(&catalog.cluster).await?.find(id) {
+        Some(_) => Err(Problem::NoWayBack(id.clone())),
+        None => Err(Problem::RestoreNotFound(id.clone())),
+    }
+}
+
+/// Checks that the function may read a snapshot that a person has named.
+fn check_readable(snapshot: &Snapshot, cluster: &ClusterName) -> Result<(), Problem> {
+    let (id, owner) = (snapshot.id.clone(), cluster_of(&snapshot.tags));
+    if [SnapshotState::Error, SnapshotState::Archived].contains(&snapshot.state) {
+        return Err(Problem::SnapshotArchived(id));
+    }
+    if owner.as_ref() == Some(cluster) {
+        return Ok(());
+    }
+    let mut tagged = (*snapshot.tags).clone();
+    tagged.insert(CLUSTER.to_owned(), cluster.to_string());
+    // An original may be the only backup of another cluster, so it must keep its tags.
+    if (owner.is_none() || snapshot.is_copy()) && cluster_of(&tagged).is_some() {
+        return Err(Problem::SnapshotUntagged(id));
+    }
+    Err(Problem::SnapshotOfOtherCluster(id))
+}

@@ -1,0 +1,168 @@
+//! Reads what kops's state store has of a cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use etcd_backup_aws::{Aws, s3};
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::folder::{CREATED, Folder, SPEC};
+use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MAIN};
+use etcd_backup_core::settings::{S3Folder, Settings};
+use etcd_backup_core::state_store::{Spec, StateStore, version};
+use etcd_backup_core::warning::Warning;
+use futures::future::{join_all, try_join_all};
+use serde_json::Value;
+
+/// The etcd clusters that kops can create. Without its spec, each of them is looked for.
+const ETCD_CLUSTERS: [&str; 4] = [MAIN, "events", "cilium", "leases"];
+const CLUSTER_SPEC: &str = "cluster-completed.spec";
+/// The functions may only read paths that have this.
+const BACKUPS: &str = "/backups/etcd/";
+/// Specs have some 20 KB, and etcd-manager's files some 100 bytes.
+const SPEC_BYTES_MAX: usize = 4 << 20;
+const JSON_BYTES_MAX: usize = 64 << 10;
+
+/// Reads the files of a cluster in the state stores of the settings.
+///
+/// This never fails, because a restore from a snapshot doesn't need them. The result says what could not be read.
+pub async fn read(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> StateStore {
+    let stores = settings.state_stores.iter();
+    let answers = join_all(stores.map(|store| read_one(aws, settings, store, cluster))).await;
+    let failure = answers
+        .iter()
+        .find_map(|answer| answer.as_ref().err().cloned());
+    let (found, empty): (Vec<_>, Vec<_>) = answers
+        .into_iter()
+        .flatten()
+        .partition(|one| !one.found_in.is_empty());
+    let found_in = found.iter().flat_map(|one| one.found_in.clone()).collect();
+    let one = match (found.into_iter().next(), failure) {
+        (Some(found), _) => found,
+        // The cluster may be in the one that can't be read.
+        (None, failure @ Some(_)) => StateStore {
+            failure,
+            ..StateStore::default()
+        },
+        (None, None) => empty.into_iter().next().unwrap_or_default(),
+    };
+    let searched = settings.state_stores.clone();
+    StateStore {
+        searched,
+        found_in,
+        ..one
+    }
+}
+
+async fn read_one(
+    aws: &Aws,
+    settings: &Settings,
+    store: &S3Folder,
+    cluster: &ClusterName,
+) -> Result<StateStore, AwsError> {
+    let (home, mut warnings) = (store.join(cluster.as_str()), Vec::new());
+    let private_keys = home.join("pki/private");
+    let (spec, keys) = tokio::join!(read_spec(aws, &home), s3::list(aws, &private_keys, ""));
+    let spec = spec.unwrap_or_else(|warning| {
+        warnings.push(*warning);
+        None
+    });
+
+    let mut locations = BTreeMap::new();
+    let usual = |name: &EtcdClusterName| home.join(&format!("backups/etcd/{name}"));
+    match &spec {
+        None => locations.extend(
+            ETCD_CLUSTERS
+                .map(EtcdClusterName::from)
+                .map(|name| (name.clone(), usual(&name))),
+        ),
+        Some(spec) => {
+            for etcd in &spec.etcd_clusters {
+                let url = etcd
+                    .backup_store()
+                    .map_or(usual(&etcd.name).url(), str::to_owned);
+                match S3Folder::parse(&url).filter(|_| settings.is_local() || url.contains(BACKUPS))
+                {
+                    Some(location) => drop(locations.insert(etcd.name.clone(), location)),
+                    None => warnings.push(Warning::BackupsElsewhere(
+                        etcd.name.clone(),
+                        url.chars().take(1024).collect(),
+                    )),
+                }
+            }
+        }
+    }
+    let folders = locations
+        .into_iter()
+        .map(|(name, location)| read_folder(aws, cluster, name, location));
+    let folders = try_join_all(folders).await?;
+
+    let has_keys = keys.as_ref().is_ok_and(|keys| !keys.is_empty());
+    let lacks_keys = keys
+        .as_ref()
+        .is_ok_and(|keys| keys.is_empty() || keys.values().any(|key| key.is_archived));
+    warnings.extend(keys.err().map(Warning::PrivateKeysUnknown));
+    let has_files = has_keys || spec.is_some() || folders.iter().any(Folder::exists);
+    Ok(StateStore {
+        found_in: Vec::from_iter(has_files.then(|| store.clone())),
+        spec,
+        folders,
+        missing_private_keys: lacks_keys.then_some(private_keys),
+        warnings,
+        ..StateStore::default()
+    })
+}
+
+async fn read_spec(aws: &Aws, home: &S3Folder) -> Result<Option<Spec>, Box<Warning>> {
+    let unread = |error| Warning::SpecUnread(Some(error));
+    if !s3::list(aws, home, CLUSTER_SPEC)
+        .await
+        .map_err(unread)?
+        .contains_key(CLUSTER_SPEC)
+    {
+        return Ok(None);
+    }
+    let yaml = s3::read(aws, home, CLUSTER_SPEC, SPEC_BYTES_MAX)
+        .await
+        .map_err(unread)?;
+    let spec = str::from_utf8(&yaml).ok().and_then(Spec::parse);
+    Ok(Some(spec.ok_or(Warning::SpecUnread(None))?))
+}
+
+async fn read_folder(
+    aws: &Aws,
+    cluster: &ClusterName,
+    etcd_cluster: EtcdClusterName,
+    location: S3Folder,
+) -> Result<Folder, AwsError> {
+    let files: BTreeSet<String> = s3::list(aws, &location, "").await?.into_keys().collect();
+    let mut expirations = BTreeMap::new();
+    for file in [CREATED, SPEC]
+        .into_iter()
+        .filter(|file| files.contains(*file))
+    {
+        let header = s3::expiration(aws, &location, file).await?;
+        expirations.extend(header.map(|header| (file.to_owned(), header)));
+    }
+    Ok(Folder {
+        cluster: cluster.clone(),
+        etcd_cluster,
+        location,
+        files,
+        expirations,
+    })
+}
+
+/// The version of etcd in a JSON file of etcd-manager: the spec of an etcd cluster, or the description of a backup.
+///
+/// In a description, the version that ran is at the top. The one in `clusterSpec` is only the wanted one.
+pub async fn etcd_version(
+    aws: &Aws,
+    folder: &Folder,
+    file: &str,
+) -> Result<Option<String>, AwsError> {
+    let json = s3::read(aws, &folder.location, file, JSON_BYTES_MAX).await?;
+    let json: Value = serde_json::from_slice(&json).unwrap_or_default();
+    let text = json["etcdVersion"]
+        .as_str()
+        .or(json["clusterSpec"]["etcdVersion"].as_str());
+    Ok(text.and_then(version))
+}

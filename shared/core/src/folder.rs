@@ -1,0 +1,478 @@
+//! The folder of an etcd cluster in kops's state store. It has the backups, and two files whose loss makes etcd-manager
+//! replace a running etcd by an empty one.
+//!
+//! Sources: etcd-manager `pkg/commands/vfs.go`, `pkg/backup/vfs.go` and `pkg/controller/controller.go`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{Backup, Source};
+use crate::command::{Command, Commands, quoted};
+use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
+use crate::schedule::utc;
+use crate::settings::S3Folder;
+use crate::text::shown;
+
+/// etcd-manager writes this file after it has created an etcd cluster. Without it, the etcd cluster counts as new.
+pub const CREATED: &str = "control/etcd-cluster-created";
+/// kops writes this file. It has the number of members and the version of etcd.
+pub const SPEC: &str = "control/etcd-cluster-spec";
+/// The end of the path of the file that etcd-manager writes when a backup is complete.
+pub const BACKUP: &str = "/_etcd_backup.meta";
+/// The end of the path of a command.
+const COMMAND: &str = "/_command.json";
+/// etcd-manager makes a backup every 15 minutes, unless this is configured otherwise.
+const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
+/// How many waiting commands a message deletes. If there are more, the next message has them.
+const COMMANDS_MAX: usize = 10;
+
+/// The folder of an etcd cluster in the state store.
+#[derive(Clone, Debug)]
+pub struct Folder {
+    /// The kops cluster.
+    pub cluster: ClusterName,
+    /// `main`, `events` or another etcd cluster.
+    pub etcd_cluster: EtcdClusterName,
+    /// Usually `<state store>/<cluster>/backups/etcd/<etcd cluster>`.
+    pub location: S3Folder,
+    /// The paths of the files in it.
+    pub files: BTreeSet<String>,
+    /// S3's header `x-amz-expiration` for the files that a lifecycle rule will delete.
+    pub expirations: BTreeMap<String, String>,
+}
+
+/// A reason why an etcd cluster may lose its data, or has no new backups in the state store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FolderProblem {
+    fault: Fault,
+    cluster: ClusterName,
+    /// The etcd cluster whose folder it is.
+    pub etcd_cluster: EtcdClusterName,
+    location: S3Folder,
+    /// The paths of the commands that etcd-manager hasn't carried out yet. Only `etcd-manager-ctl restore-backup` writes any.
+    commands: Vec<String>,
+    newest_backup: Option<Backup>,
+    may_run_kops: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Fault {
+    CommandWaits,
+    CreatedMissing,
+    SpecMissing,
+    BothMissing,
+    /// There is neither a control file nor a backup.
+    Empty,
+    Expires(BTreeMap<String, String>),
+    BackupOverdue,
+}
+
+/// The risk that etcd-manager empties or overwrites an etcd cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Risk {
+    /// There are only no new backups.
+    None,
+    /// It happens if another file is lost.
+    Possible,
+    /// It can happen at any time, also after a restore.
+    AnyTime,
+}
+
+impl Folder {
+    /// Whether it has any files.
+    pub fn exists(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    /// The complete backups. The newest is last.
+    pub fn backups(&self) -> impl DoubleEndedIterator<Item = Backup> {
+        self.files.iter().filter_map(|file| {
+            let name = file.strip_suffix(BACKUP)?;
+            Some(Backup {
+                at: time_of_kops_backup(name)?,
+                id: BackupId::Kops(name.into()),
+                source: Source::StateStore,
+                is_pending: false,
+            })
+        })
+    }
+
+    /// The newest backup, unless its name is in the future.
+    pub fn newest_backup(&self, now: Timestamp) -> Option<Backup> {
+        self.backups().rfind(|backup| !backup.is_from_future(now))
+    }
+
+    /// Finds out what is wrong. The problem that must be solved first comes first.
+    ///
+    /// kops writes [`SPEC`] for all etcd clusters at once. So `may_run_kops` must only be true if all of them have [`CREATED`].
+    pub fn problems(&self, may_run_kops: bool, now: Timestamp) -> Vec<FolderProblem> {
+        let commands = self.files.iter().filter(|file| file.ends_with(COMMAND));
+        let commands: Vec<String> = commands.take(COMMANDS_MAX).cloned().collect();
+        let newest_backup = self.newest_backup(now);
+        let missing = match (self.files.contains(CREATED), self.files.contains(SPEC)) {
+            (true, true) => None,
+            (false, true) => Some(Fault::CreatedMissing),
+            (true, false) => Some(Fault::SpecMissing),
+            (false, false) if newest_backup.is_none() => Some(Fault::Empty),
+            (false, false) => Some(Fault::BothMissing),
+        };
+        // A missing control file explains missing backups.
+        let is_overdue = missing.is_none()
+            && newest_backup
+                .as_ref()
+                .is_none_or(|newest| now > newest.at + BACKUP_AGE_MAX);
+        let faults = [
+            (!commands.is_empty()).then_some(Fault::CommandWaits),
+            missing,
+            (!self.expirations.is_empty()).then(|| Fault::Expires(self.expirations.clone())),
+            is_overdue.then_some(Fault::BackupOverdue),
+        ];
+        let problems = faults.into_iter().flatten().map(|fault| FolderProblem {
+            fault,
+            cluster: self.cluster.clone(),
+            etcd_cluster: self.etcd_cluster.clone(),
+            location: self.location.clone(),
+            commands: commands.clone(),
+            newest_backup: newest_backup.clone(),
+            may_run_kops,
+        });
+        problems.collect()
+    }
+}
+
+impl FolderProblem {
+    /// How dangerous it is.
+    pub fn risk(&self) -> Risk {
+        match self.fault {
+            Fault::CommandWaits | Fault::CreatedMissing | Fault::BothMissing => Risk::AnyTime,
+            // If the folder is empty, the masters may use another one.
+            Fault::SpecMissing | Fault::Empty | Fault::Expires(_) => Risk::Possible,
+            Fault::BackupOverdue => Risk::None,
+        }
+    }
+
+    /// What is wrong.
+    pub fn message(&self) -> String {
+        let (name, location) = (
+            format!("{} of {}", self.etcd_cluster, self.cluster),
+            &self.location,
+        );
+        match &self.fault {
+            Fault::CommandWaits => format!(
+                "A command to restore a backup waits in the state store for {name}. etcd-manager carries it out when its leader \
+                 restarts, and overwrites newer data."
+            ),
+            Fault::CreatedMissing => format!(
+                "The file etcd-cluster-created of {name} is missing in the state store. Without it, etcd-manager replaces a \
+                 running etcd by an empty one within seconds."
+            ),
+            Fault::SpecMissing => format!(
+                "The file etcd-cluster-spec of {name} is missing in the state store. Without it, etcd-manager makes no backups \
+                 after its leader has restarted."
+            ),
+            Fault::BothMissing => format!(
+                "The files etcd-cluster-created and etcd-cluster-spec of {name} are missing in the state store. The next kops \
+                 update cluster, kops reconcile cluster or terraform apply empties this etcd."
+            ),
+            Fault::Empty => format!(
+                "The state store has no files of {name}: {location} is empty. Either they have expired, or kops keeps them \
+                 elsewhere."
+            ),
+            Fault::Expires(files) => format!(
+                "A lifecycle rule of the bucket {} will delete files of {name}. Without them, etcd-manager replaces a running \
+                 etcd by an empty one.{}",
+                location.bucket,
+                String::from_iter(
+                    files
+                        .iter()
+                        .map(|(file, header)| format!("\n  {file}: {}", shown(header)))
+                )
+            ),
+            Fault::BackupOverdue => format!(
+                "etcd-manager has made no backup of {name} for over a day. {}. It should make one every 15 minutes.",
+                match &self.newest_backup {
+                    Some(newest) => format!("The newest is from {}", utc(newest.at)),
+                    None => "There is none".to_owned(),
+                }
+            ),
+        }
+    }
+
+    /// What to do. Commands are on lines of their own.
+    pub fn next_step(&self, commands: &Commands) -> String {
+        let (location, repair) = (&self.location, self.repair(commands));
+        match self.fault {
+            Fault::CommandWaits => format!(
+                "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:\n{}",
+                self.script(self.deletions())
+            ),
+            Fault::CreatedMissing => format!(
+                "Write the file at once:\n{}\nThen check whether your data is still there. If it isn't, restore a backup from \
+                 before the loss:\nkubectl get namespaces",
+                self.script(vec![WRITE_CREATED.to_owned()])
+            ),
+            Fault::SpecMissing => format!(
+                "Write both files again, because the other one is probably as old. {repair}"
+            ),
+            Fault::BothMissing => format!("Write both files again. {repair}"),
+            Fault::Empty => format!(
+                "Find out where kops keeps them:\n{}\nIf that isn't {location}, correct the stack's parameter StateStore. \
+                 Otherwise write them again. {repair}",
+                Command::new("kops get cluster")
+                    .arg(&self.cluster)
+                    .words("--full -o yaml | grep backupStore")
+            ),
+            Fault::Expires(_) => format!(
+                "Remove the rule, or limit it to another prefix. This shows the rules:\n{}",
+                Command::new("aws s3api get-bucket-lifecycle-configuration")
+                    .option("--bucket", &location.bucket)
+            ),
+            Fault::BackupOverdue => format!(
+                "Look for the reason in the log of etcd-manager:\n{}",
+                Command::new("kubectl --namespace kube-system logs --tail -1")
+                    .option(
+                        "--selector",
+                        format!("k8s-app=etcd-manager-{}", self.etcd_cluster)
+                    )
+                    .words("| grep backup")
+            ),
+        }
+    }
+
+    /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
+    fn repair(&self, commands: &Commands) -> String {
+        let mut steps = self.deletions();
+        steps.extend(
+            [
+                WRITE_CREATED,
+                "sleep 60",
+                r#"aws s3 ls "$E"/control/etcd-cluster-created"#,
+            ]
+            .map(str::to_owned),
+        );
+        let and_then = if let Some(newest) = &self.newest_backup {
+            let meta = quoted(&format!("{}{BACKUP}", newest.id));
+            steps.push(format!(
+                r#"SPEC=$(aws s3 cp "$E"/{meta} - | jq -ce .clusterSpec)"#
+            ));
+            steps.push(r#"echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec"#.to_owned());
+            String::new()
+        } else if self.may_run_kops {
+            format!(
+                "Then let kops write etcd-cluster-spec:\n{}\n",
+                Command::kops_update(&self.cluster)
+            )
+        } else {
+            let audit = commands.audit(None);
+            format!(
+                "Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:\n{audit}\n"
+            )
+        };
+        format!(
+            "Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have \
+             succeeded. They take a minute.\n{}\n{and_then}etcd-manager makes backups again after all masters have been \
+             replaced, one at a time or by a restore.",
+            self.script(steps)
+        )
+    }
+
+    fn deletions(&self) -> Vec<String> {
+        let commands = self.commands.iter();
+        commands
+            .map(|path| format!(r#"aws s3 rm "$E"/{}"#, quoted(path)))
+            .collect()
+    }
+
+    /// A shell script in which each step only runs if the one before has succeeded.
+    fn script(&self, steps: Vec<String>) -> String {
+        format!(
+            "E={}\n{}",
+            quoted(&self.location.url()),
+            steps.join(" &&\n  ")
+        )
+    }
+}
+
+/// `date +%N` doesn't exist on macOS.
+const WRITE_CREATED: &str = r#"echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created"#;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: &str = "2026-11-22T07:30:00Z";
+
+    fn healthy() -> Folder {
+        let files = [
+            "2026-11-22T07:00:12Z-000041/_etcd_backup.meta",
+            "2026-11-22T07:00:12Z-000041/etcd.backup.gz",
+            "2026-11-22T07:15:12Z-000042/_etcd_backup.meta",
+            "2026-11-22T07:15:12Z-000042/etcd.backup.gz",
+            // etcd-manager is still writing this one.
+            "2026-11-22T07:30:12Z-000043/etcd.backup.gz",
+            CREATED,
+            SPEC,
+        ];
+        Folder {
+            cluster: "k8s.mycompany.tld".into(),
+            etcd_cluster: "main".into(),
+            location: S3Folder::parse("s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main")
+                .unwrap(),
+            files: files.map(str::to_owned).into(),
+            expirations: BTreeMap::new(),
+        }
+    }
+
+    /// The problems after a change to a healthy folder.
+    fn after(change: impl FnOnce(&mut Folder)) -> String {
+        let mut folder = healthy();
+        change(&mut folder);
+        let problems = folder.problems(false, NOW.parse().unwrap());
+        let texts = problems.iter().map(|problem| {
+            let effect = if problem.risk() == Risk::AnyTime {
+                "prevents a restore"
+            } else {
+                "warning"
+            };
+            format!(
+                "{}\n({effect}) {}",
+                problem.message(),
+                problem.next_step(&Commands::default())
+            )
+        });
+        texts.collect::<Vec<_>>().join("\n\n")
+    }
+
+    fn lose(files: &[&str]) -> String {
+        after(|folder| folder.files.retain(|file| !files.contains(&file.as_str())))
+    }
+
+    #[test]
+    fn a_healthy_folder_has_no_problems() {
+        assert_eq!(after(|_| {}), "");
+    }
+
+    #[test]
+    fn a_lifecycle_rule_is_found_in_time() {
+        let header = r#"expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old""#;
+        let text = after(|folder| {
+            folder.expirations = [CREATED, SPEC]
+                .map(|file| (file.to_owned(), header.to_owned()))
+                .into()
+        });
+        insta::assert_snapshot!(text, @r#"
+        A lifecycle rule of the bucket my-kops-state will delete files of main of k8s.mycompany.tld. Without them, etcd-manager replaces a running etcd by an empty one.
+          control/etcd-cluster-created: expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old"
+          control/etcd-cluster-spec: expiry-date="Fri, 01 Jan 2027 00:00:00 GMT", rule-id="expire-old"
+        (warning) Remove the rule, or limit it to another prefix. This shows the rules:
+        aws s3api get-bucket-lifecycle-configuration --bucket my-kops-state
+        "#);
+    }
+
+    #[test]
+    fn both_files_are_missing() {
+        insta::assert_snapshot!(lose(&[CREATED, SPEC]), @r#"
+        The files etcd-cluster-created and etcd-cluster-spec of main of k8s.mycompany.tld are missing in the state store. The next kops update cluster, kops reconcile cluster or terraform apply empties this etcd.
+        (prevents a restore) Write both files again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
+          sleep 60 &&
+          aws s3 ls "$E"/control/etcd-cluster-created &&
+          SPEC=$(aws s3 cp "$E"/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
+          echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec
+        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
+        "#);
+    }
+
+    #[test]
+    fn etcd_cluster_spec_is_missing() {
+        insta::assert_snapshot!(lose(&[SPEC]), @r#"
+        The file etcd-cluster-spec of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager makes no backups after its leader has restarted.
+        (warning) Write both files again, because the other one is probably as old. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
+          sleep 60 &&
+          aws s3 ls "$E"/control/etcd-cluster-created &&
+          SPEC=$(aws s3 cp "$E"/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
+          echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec
+        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
+        "#);
+    }
+
+    #[test]
+    fn etcd_cluster_created_is_missing() {
+        insta::assert_snapshot!(lose(&[CREATED]), @r#"
+        The file etcd-cluster-created of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager replaces a running etcd by an empty one within seconds.
+        (prevents a restore) Write the file at once:
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created
+        Then check whether your data is still there. If it isn't, restore a backup from before the loss:
+        kubectl get namespaces
+        "#);
+    }
+
+    #[test]
+    fn everything_is_missing() {
+        insta::assert_snapshot!(after(|folder| folder.files.clear()), @r#"
+        The state store has no files of main of k8s.mycompany.tld: s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main is empty. Either they have expired, or kops keeps them elsewhere.
+        (warning) Find out where kops keeps them:
+        kops get cluster k8s.mycompany.tld --full -o yaml | grep backupStore
+        If that isn't s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main, correct the stack's parameter StateStore. Otherwise write them again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
+          sleep 60 &&
+          aws s3 ls "$E"/control/etcd-cluster-created
+        Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:
+        invoke audit '{}'
+        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
+        "#);
+    }
+
+    #[test]
+    fn the_newest_backup_is_old() {
+        insta::assert_snapshot!(after(|folder| {
+            folder.files.retain(|file| file.starts_with("control/"));
+            folder.files.insert("2026-11-21T07:15:12Z-000042/_etcd_backup.meta".to_owned());
+        }), @r#"
+        etcd-manager has made no backup of main of k8s.mycompany.tld for over a day. The newest is from 2026-11-21 07:15 UTC. It should make one every 15 minutes.
+        (warning) Look for the reason in the log of etcd-manager:
+        kubectl --namespace kube-system logs --tail -1 --selector 'k8s-app=etcd-manager-main' | grep backup
+        "#);
+    }
+
+    /// The repair includes new masters. They would carry out the command.
+    #[test]
+    fn a_command_waits() {
+        let command = "control/2026-11-20T15:02:11Z-000000/_command.json";
+        insta::assert_snapshot!(after(|folder| {
+            folder.files.insert(command.to_owned());
+        }), @r#"
+        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager carries it out when its leader restarts, and overwrites newer data.
+        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
+        "#);
+        insta::assert_snapshot!(after(|folder| {
+            folder.files.insert(command.to_owned());
+            folder.files.remove(SPEC);
+        }), @r#"
+        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager carries it out when its leader restarts, and overwrites newer data.
+        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
+
+        The file etcd-cluster-spec of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager makes no backups after its leader has restarted.
+        (warning) Write both files again, because the other one is probably as old. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
+        E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
+        aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json &&
+          echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
+          sleep 60 &&
+          aws s3 ls "$E"/control/etcd-cluster-created &&
+          SPEC=$(aws s3 cp "$E"/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
+          echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec
+        etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
+        "#);
+    }
+}

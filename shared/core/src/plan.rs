@@ -1,0 +1,137 @@
+//! A plan: everything that a restore will do. It is made in one invocation, and never changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::{Backup, Facts};
+use crate::cluster::{Encryption, Volume, VolumeKind};
+use crate::event::Event;
+use crate::ids::{
+    ClusterName, EtcdClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId,
+};
+use crate::tags::{Tags, is_findable};
+use crate::text::Limited;
+use crate::warning::Warning;
+
+/// What a restore will do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// A restore has the id of its plan.
+    pub id: RestoreId,
+    /// The event that makes a plan with the same options.
+    pub event: Event,
+    /// When it began to look at the cluster.
+    pub began_at: Timestamp,
+    /// When it was finished.
+    pub made_at: Timestamp,
+    /// The backup. If volumes are copied, this is the newest of the snapshots of `main`.
+    pub backup: Backup,
+    /// The data to write. `None` if volumes are copied as they are.
+    pub data: Option<Data>,
+    /// The members that get new volumes, or lose theirs.
+    pub members: BTreeMap<MemberKey, Replacement>,
+    /// The masters that run now.
+    pub masters: BTreeSet<InstanceId>,
+    /// Why the cluster doesn't count as lost. `None` if it is lost, so that a restore may begin without a question.
+    pub remains: Option<Remains>,
+    /// What people should know before they agree.
+    pub warnings: Vec<Warning>,
+}
+
+/// The data that a restore writes to the volumes of `main`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Data {
+    /// What is in the backup, and its hash.
+    pub facts: Facts,
+    /// The version of etcd that the masters start. The backup may be from another one.
+    pub etcd_version: String,
+    /// What has changed in EC2 since the backup.
+    pub changes: Changes,
+}
+
+/// Something of a cluster that may have newer data than the backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Remains {
+    /// A volume with the etcd tag or the `Name` of a member of `main`.
+    Volume(VolumeId),
+    /// A snapshot that EC2 is still writing.
+    PendingSnapshot(SnapshotId),
+}
+
+/// The replacement of a member's volume by another one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The availability zone of the new volume, or of the old one if there is no new one.
+    pub zone: String,
+    /// The volumes with the member's tags or `Name`. After an unfinished restore there are several, the original first.
+    pub old: Vec<VolumeId>,
+    /// `None` if the member gets no volume.
+    pub new: Option<NewVolume>,
+}
+
+/// A volume that a restore creates.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewVolume {
+    /// Its size, type and performance.
+    pub kind: VolumeKind,
+    /// `None` leaves the encryption to the account's settings.
+    pub encryption: Option<Encryption>,
+    /// Its tags while the cluster uses it.
+    pub tags: Tags,
+    /// The snapshot that it is a copy of. `None` if its data is written.
+    pub copy_of: Option<SnapshotId>,
+}
+
+/// Nodes and volumes of pods about which a backup is wrong, and which Kubernetes never corrects by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// The number of running nodes that the backup knows.
+    pub known_nodes: usize,
+    /// The nodes that were launched since. A running kubelet doesn't register again (kubernetes issue 71398).
+    pub unknown_nodes: Limited<InstanceId, 200>,
+    /// The volumes of pods that were attached to another node at the time of the backup.
+    pub moved_volumes: Limited<MovedVolume, 100>,
+}
+
+/// A volume of a pod that has moved to another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedVolume {
+    /// The EBS volume.
+    pub id: VolumeId,
+    /// The instance that it is attached to now.
+    pub instance: Option<InstanceId>,
+    /// The name of its VolumeAttachment in the backup.
+    pub attachment: String,
+}
+
+impl Plan {
+    /// The cluster to restore.
+    pub fn cluster(&self) -> &ClusterName {
+        &self.event.cluster
+    }
+
+    /// The volumes to create, by member.
+    pub fn new_volumes(&self) -> impl Iterator<Item = (&MemberKey, &NewVolume)> {
+        let members = self.members.iter();
+        members.filter_map(|(key, member)| Some((key, member.new.as_ref()?)))
+    }
+
+    /// The volumes that members have now.
+    pub fn old_volumes(&self) -> impl Iterator<Item = &VolumeId> {
+        self.members.values().flat_map(|member| &member.old)
+    }
+
+    /// The etcd clusters that get new volumes.
+    pub fn etcd_clusters(&self) -> BTreeSet<&EtcdClusterName> {
+        let keys = self.new_volumes().map(|(key, _)| key);
+        keys.map(|key| &key.etcd_cluster).collect()
+    }
+
+    /// Whether masters would attach a volume for one of the etcd clusters of this plan.
+    pub fn masters_find(&self, volume: &Volume) -> bool {
+        let mut members = self.members.keys();
+        members.any(|key| is_findable(self.cluster(), &key.etcd_cluster, &volume.tags))
+    }
+}

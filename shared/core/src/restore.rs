@@ -1,0 +1,259 @@
+//! A restore: a plan, and how far it has been carried out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::error::AwsError;
+use crate::ids::{InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
+use crate::plan::{Changes, Plan};
+use crate::problem::Problem;
+use crate::step::Step;
+use crate::warning::Warning;
+
+/// A restore ends after this time without progress. Otherwise it could overwrite a working cluster a month later.
+const IDLE_MAX: SignedDuration = SignedDuration::from_hours(2);
+/// Most restores take 10 minutes.
+const OVERDUE_AFTER: SignedDuration = SignedDuration::from_mins(30);
+/// After this time, a temporary error of AWS is shown, and a restore does without what it doesn't need.
+const LONG_OUTAGE: SignedDuration = SignedDuration::from_mins(5);
+
+/// A plan and its progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// What it does.
+    pub plan: Plan,
+    /// Whether it is cancelled just before it would touch the cluster.
+    pub is_drill: bool,
+    /// When it began. Of two restores of a cluster, the later one wins.
+    pub started_at: Timestamp,
+    /// How far it is.
+    pub stage: Stage,
+    /// When the stage began. If the restore is over, this is its end.
+    pub stage_began_at: Timestamp,
+    /// The step that it is taking. It is saved before AWS is asked to do anything.
+    pub step: Option<Step>,
+    /// When it last went on to another step.
+    pub progressed_at: Timestamp,
+    /// The bytes that the step has sent or received, and the number of all.
+    pub transferred: Option<(u64, u64)>,
+    /// Whether it has ever begun to replace the masters.
+    pub has_touched_cluster: bool,
+    /// Why and when it was cancelled. It is only over when it has deleted what it has created.
+    pub cancelled: Option<(Reason, Timestamp)>,
+    /// What a person must solve before it can go on.
+    pub problem: Option<Problem>,
+    /// Since when AWS answers with a temporary error, and the latest one.
+    pub outage: Option<(Timestamp, AwsError)>,
+    /// Whether people were told that it is overdue.
+    pub is_delay_announced: bool,
+    /// The new revision of etcd. It is a time in microseconds since 1970, so it is higher than that of any earlier restore.
+    pub revision: u64,
+    /// How far the new volume of each member is.
+    pub volumes: BTreeMap<MemberKey, Creation>,
+    /// Old volumes that aren't in the plan: those of earlier restores, and its own that have failed.
+    pub taken_over: BTreeMap<VolumeId, MemberKey>,
+    /// The masters to terminate. `None` until the old volumes are untagged.
+    pub masters: Option<BTreeSet<InstanceId>>,
+    /// The snapshot of each old volume of `main`. `None` if EC2 has refused it.
+    pub way_back: BTreeMap<VolumeId, Option<SnapshotId>>,
+    /// What has changed in EC2 since the backup, as of the time when the data was written.
+    pub changes: Changes,
+    /// Whether kops has backed up the restored etcd. `None` until the end, and if nobody can tell.
+    pub serves: Option<bool>,
+    /// The warnings beside those of the plan.
+    pub warnings: Vec<Warning>,
+}
+
+/// How far a plan or a restore is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// It is a plan, and nobody has carried it out.
+    Planned,
+    /// The data is written and read back, and EC2 creates volumes with it.
+    CreatingVolumes,
+    /// The old volumes are untagged and the masters terminated.
+    ReplacingMasters,
+    /// The new volumes get the tags by which masters find them.
+    StartingEtcd,
+    /// The cluster has the new volumes.
+    Done,
+    /// It was ended early.
+    Cancelled,
+    /// A later restore has taken its place.
+    Replaced,
+}
+
+impl Stage {
+    /// Whether a restore in this stage has begun, and isn't over.
+    pub fn is_unfinished(self) -> bool {
+        (Self::CreatingVolumes..=Self::StartingEtcd).contains(&self)
+    }
+}
+
+/// Why a restore was cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// A person has asked for it.
+    Asked,
+    /// It has made no progress for two hours.
+    Idle,
+    /// It is a drill, and its next step would touch the cluster.
+    DrillPassed,
+    /// It is a drill, and has a problem.
+    DrillFailed,
+}
+
+/// How far a new volume is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Creation {
+    /// The snapshot from which it is created. `None` until that is written.
+    pub snapshot: Option<SnapshotId>,
+    /// What was written to the snapshot, until it has been read back.
+    pub unverified: Option<Checksums>,
+    /// `None` until the volume is created.
+    pub id: Option<VolumeId>,
+    /// Whether to ask EC2 to load the volume at a high rate. The account's quota for that may be used up.
+    pub has_initialization_rate: bool,
+    /// EC2 returns the same volume for the same token, however often the call is repeated.
+    pub client_token: Uuid,
+    /// When it or its snapshot was last asked for. EC2 may not show them at once.
+    pub asked_at: Timestamp,
+}
+
+/// The SHA-256 checksums of a written snapshot, in hexadecimal digits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checksums {
+    /// That of etcd's database.
+    pub database: String,
+    /// That of all blocks.
+    pub blocks: String,
+}
+
+impl Restore {
+    /// A restore that begins now.
+    pub fn new(plan: Plan, now: Timestamp) -> Self {
+        let volumes = plan.new_volumes().map(|(key, new)| {
+            let creation = Creation {
+                snapshot: new.copy_of.clone(),
+                unverified: None,
+                id: None,
+                has_initialization_rate: true,
+                client_token: Uuid::new_v4(),
+                asked_at: now,
+            };
+            (key.clone(), creation)
+        });
+        let of_backup = plan.data.as_ref().map_or(0, |data| data.facts.revision);
+        Self {
+            is_drill: false,
+            started_at: now,
+            stage: Stage::CreatingVolumes,
+            stage_began_at: now,
+            step: None,
+            progressed_at: now,
+            transferred: None,
+            has_touched_cluster: false,
+            cancelled: None,
+            problem: None,
+            outage: None,
+            is_delay_announced: false,
+            revision: now
+                .as_microsecond()
+                .unsigned_abs()
+                .max(of_backup.saturating_add(1)),
+            volumes: volumes.collect(),
+            taken_over: BTreeMap::new(),
+            masters: None,
+            way_back: BTreeMap::new(),
+            changes: Changes::default(),
+            serves: None,
+            warnings: Vec::new(),
+            plan,
+        }
+    }
+
+    /// The id of its plan.
+    pub fn id(&self) -> &RestoreId {
+        &self.plan.id
+    }
+
+    /// Notes the step that it takes next. A step that is only repeated is no progress.
+    pub fn begin_step(&mut self, step: &Step, now: Timestamp) {
+        if self.step.as_ref() != Some(step) {
+            (self.step, self.progressed_at) = (Some(step.clone()), now);
+        }
+        self.begin_stage(step.stage().unwrap_or(self.stage), now);
+    }
+
+    /// Begins a stage, unless it is the current one.
+    pub fn begin_stage(&mut self, stage: Stage, now: Timestamp) {
+        if self.stage != stage {
+            (self.stage, self.stage_began_at) = (stage, now);
+        }
+        self.has_touched_cluster |= stage == Stage::ReplacingMasters;
+    }
+
+    /// Cancels it. Unless it has touched the cluster, its next steps delete what it has created.
+    pub fn cancel(&mut self, reason: Reason, now: Timestamp) {
+        self.cancelled.get_or_insert((reason, now));
+        if self.has_touched_cluster {
+            self.begin_stage(Stage::Cancelled, now);
+        }
+    }
+
+    /// Whether it has begun, and isn't over.
+    pub fn is_unfinished(&self) -> bool {
+        self.stage.is_unfinished()
+    }
+
+    /// Whether it goes on by itself.
+    pub fn is_running(&self) -> bool {
+        self.is_unfinished() && (self.problem.is_none() || self.cancelled.is_some())
+    }
+
+    /// Whether it has made no progress for two hours, so that it must take no further step.
+    pub fn is_idle(&self, now: Timestamp) -> bool {
+        self.is_unfinished() && now >= self.progressed_at + IDLE_MAX
+    }
+
+    /// Whether it is unfinished after 30 minutes.
+    pub fn is_overdue(&self, now: Timestamp) -> bool {
+        self.is_unfinished() && now >= self.started_at + OVERDUE_AFTER
+    }
+
+    /// The temporary error of AWS, if it has lasted for 5 minutes.
+    pub fn long_outage(&self, now: Timestamp) -> Option<&(Timestamp, AwsError)> {
+        let outage = self.outage.as_ref();
+        outage.filter(|(since, _)| now >= *since + LONG_OUTAGE)
+    }
+
+    /// When it was done.
+    pub fn done_at(&self) -> Option<Timestamp> {
+        (self.stage == Stage::Done).then_some(self.stage_began_at)
+    }
+
+    /// The volumes that it replaces.
+    pub fn old_volumes(&self) -> impl Iterator<Item = &VolumeId> {
+        self.plan.old_volumes().chain(self.taken_over.keys())
+    }
+
+    /// The volumes that it has created.
+    pub fn new_volumes(&self) -> impl Iterator<Item = &VolumeId> {
+        self.volumes.values().filter_map(|new| new.id.as_ref())
+    }
+
+    /// The new volume of a member, if it exists.
+    pub fn new_volume(&self, key: &MemberKey) -> Option<&VolumeId> {
+        self.volumes.get(key)?.id.as_ref()
+    }
+
+    /// Whether this is one of its old or new volumes.
+    pub fn has_volume(&self, id: &VolumeId) -> bool {
+        self.old_volumes().chain(self.new_volumes()).contains(id)
+    }
+}

@@ -1,0 +1,205 @@
+//! Warnings: what people should know about a plan or a restore, although it can go on.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::backup::{Backup, Unusable};
+use crate::command::{Command, Commands};
+use crate::error::AwsError;
+use crate::event::Event;
+use crate::folder::FolderProblem;
+use crate::ids::{EtcdClusterName, MemberKey, RestoreId, VolumeId};
+use crate::step::Leftovers;
+use crate::tags::cluster_tag_specification;
+use crate::text::{list, shown};
+
+/// Something that people should know. [`Warning::text`] says what each one means.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the text of each one is its documentation")]
+pub enum Warning {
+    // The backup
+    Doubtful(Doubtful),
+    PassedOver(Timestamp, Unusable),
+    OlderUnreadable(Unusable),
+    BeforeUpgrade {
+        kubernetes: Option<Upgrade>,
+        etcd: Option<Upgrade>,
+    },
+    // Copies of volumes
+    Copies,
+    CopiesNotGood(Unusable),
+    NoCopy(Vec<MemberKey>),
+    // The members
+    NoMaster(Vec<MemberKey>),
+    MoreMasters(Vec<SmolStr>),
+    NoCapacity(String),
+    UnknownEtcdCluster(EtcdClusterName),
+    EncryptionDiffers(Vec<MemberKey>),
+    TakesOver(RestoreId),
+    // The state store
+    StateStoreUnread(AwsError),
+    PrivateKeysUnknown(AwsError),
+    SpecUnread(Option<AwsError>),
+    BackupsElsewhere(EtcdClusterName, String),
+    Folder(FolderProblem),
+    // During a restore
+    NoWayBack(VolumeId, AwsError),
+    NotAttached(MemberKey, String),
+    NoBackupByKops(BTreeSet<EtcdClusterName>),
+    OtherDataServed,
+    NotDeleted(Leftovers, Option<AwsError>),
+}
+
+/// A backup that belongs to another Kubernetes cluster than those before it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Doubtful {
+    /// The doubtful backup.
+    pub backup: Backup,
+    /// The backup with the newest data of the earlier cluster, if one is known.
+    pub earlier: Option<Backup>,
+}
+
+/// A version that has changed since the backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upgrade {
+    /// The version in the backup.
+    pub from: String,
+    /// The version in kops's spec.
+    pub to: String,
+}
+
+impl Doubtful {
+    /// Says what has probably happened, and how to restore the earlier cluster.
+    pub fn text(&self, event: &Event, commands: &Commands) -> String {
+        let instead = self.earlier.as_ref().map(|Backup { at, id, .. }| {
+            let command = commands.send(&event.with_backup(id));
+            format!(" To restore the last backup of the earlier cluster, from {at}:\n{command}")
+        });
+        format!(
+            "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data and \
+             began anew.{}",
+            self.backup.at,
+            instead.unwrap_or_default()
+        )
+    }
+}
+
+impl Warning {
+    /// The warning for people. `event` has the options of the plan. Commands are on lines of their own.
+    pub fn text(&self, event: &Event, commands: &Commands) -> String {
+        let (cluster, kops_update) = (&event.cluster, Command::kops_update(&event.cluster));
+        let scaling_activities = commands
+            .aws("autoscaling describe-scaling-activities")
+            .words("--max-items 20");
+        match self {
+            Self::Doubtful(doubtful) => doubtful.text(event, commands),
+            Self::PassedOver(at, unusable) => format!("The backup of {at} is used, because newer ones can't be:\n{unusable}"),
+            Self::OlderUnreadable(unusable) => format!(
+                "Check the contents. etcd may have lost its data before this backup, and older ones can't be read:\n{unusable}"
+            ),
+            Self::BeforeUpgrade { kubernetes, etcd } => {
+                let versions = [("Kubernetes", kubernetes), ("etcd", etcd)].into_iter();
+                let mut versions = versions.filter_map(|(name, upgrade)| {
+                    let Upgrade { from, to } = upgrade.as_ref()?;
+                    Some(format!("the backup has {name} {from}, but kops's spec has {to}"))
+                });
+                format!(
+                    "The cluster was upgraded since the backup: {}. To go back to the old version, keep this order. Otherwise \
+                     etcd loses its revision, and all nodes must be replaced.\nFirst, set the old version:\n{}\nThen apply it \
+                     with the same version of kops, and without a rolling update:\n{kops_update}\nThen restore this \
+                     backup:\n{}\nLast, replace the nodes that were already upgraded:\n{}",
+                    versions.join("; "),
+                    Command::new("kops edit cluster").option("--name", cluster),
+                    commands.send(event),
+                    Command::new("kops rolling-update cluster").option("--name", cluster).words("--yes"),
+                )
+            }
+            Self::Copies => "The volumes are copied as they are. A member whose copy is older than the others may never serve. \
+                             Afterwards, every node must be replaced, because it ignores changes."
+                .to_owned(),
+            Self::CopiesNotGood(unusable) => {
+                format!("These snapshots aren't good. To copy older ones, name an earlier time:\n{unusable}")
+            }
+            Self::NoCopy(keys) => format!("There is no snapshot of {}, so etcd starts without them.", list(keys)),
+            Self::NoMaster(keys) => format!(
+                "No autoscaling group launches a master for {}, so etcd starts without them.",
+                list(keys)
+            ),
+            Self::MoreMasters(names) => format!(
+                "Only the etcd members {} are known, but there are more masters. To add members after the restore:\n{kops_update}",
+                list(names)
+            ),
+            Self::NoCapacity(group) => format!(
+                "The autoscaling group {} has a desired capacity of 0, so it launches no master. Raise it:\n{}",
+                shown(group),
+                commands
+                    .aws("autoscaling update-auto-scaling-group")
+                    .option("--auto-scaling-group-name", group)
+                    .words("--min-size 1 --max-size 1 --desired-capacity 1")
+            ),
+            Self::UnknownEtcdCluster(name) => {
+                format!("The etcd cluster {name} keeps its volumes, because it is unknown how kops sets it up.")
+            }
+            Self::EncryptionDiffers(keys) => format!(
+                "The new volumes of {} aren't encrypted as kops's spec says, so kops update cluster would fail. After the \
+                 restore, correct encryptedVolume and kmsKeyId of these etcd members:\n{}",
+                list(keys),
+                Command::new("kops edit cluster").option("--name", cluster)
+            ),
+            Self::TakesOver(id) => {
+                format!("The restore {id} is unfinished. This plan replaces it, and takes over its volumes.")
+            }
+            Self::StateStoreUnread(error) => {
+                format!("The state store was not checked, and newer backups of kops may be missing, because {error}")
+            }
+            Self::PrivateKeysUnknown(error) => format!("It is unknown whether new masters can boot, because {error}"),
+            Self::SpecUnread(error) => format!(
+                "kops's file cluster-completed.spec is ignored, because {}",
+                error.as_ref().map_or("it isn't a valid spec.".to_owned(), AwsError::to_string)
+            ),
+            Self::BackupsElsewhere(name, url) => format!(
+                "kops keeps the backups of {name} in {}, which the functions may not read. To use these backups, add --local \
+                 to the command etcd-backup.",
+                shown(url)
+            ),
+            Self::Folder(problem) => format!("{} {}", problem.message(), problem.next_step(commands)),
+            Self::NoWayBack(volume, error) => format!(
+                "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, and \
+                 restore that:\n{}",
+                commands
+                    .aws("ec2 create-snapshot")
+                    .option("--volume-id", volume)
+                    .option("--tag-specifications", cluster_tag_specification(cluster))
+            ),
+            Self::NotAttached(key, zone) => format!(
+                "No master has attached the volume of {key} in {zone}. Find out why its autoscaling group doesn't launch \
+                 one:\n{scaling_activities}"
+            ),
+            Self::NoBackupByKops(names) => format!(
+                "etcd probably doesn't serve: kops has made no backup of {} in 10 minutes. etcd needs most of its members. Check \
+                 that new masters are running, and read /var/log/etcd.log on one of them. This shows whether AWS could launch \
+                 them:\n{scaling_activities}",
+                list(names)
+            ),
+            Self::OtherDataServed => format!(
+                "etcd doesn't serve the restored data: kops's new backup of main doesn't have the new revision. etcd-manager \
+                 has probably emptied or overwritten it. Read /var/log/etcd.log on a master, and check the state store:\n{}",
+                commands.audit(Some(cluster))
+            ),
+            Self::NotDeleted(Leftovers { volumes, snapshots }, error) => {
+                let volumes = volumes.iter().map(|id| commands.aws("ec2 delete-volume").option("--volume-id", id));
+                let snapshots = snapshots.iter().map(|id| commands.aws("ec2 delete-snapshot").option("--snapshot-id", id));
+                format!(
+                    "Not everything that was created could be deleted{}\nIt costs money, and has the cluster's Secrets. Delete \
+                     it:\n{}",
+                    error.as_ref().map_or(".".to_owned(), |error| format!(", because {error}")),
+                    volumes.chain(snapshots).join("\n")
+                )
+            }
+        }
+    }
+}
