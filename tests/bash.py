@@ -1,8 +1,8 @@
-"""Runs shell scripts in which `aws`, `sleep` and `date` use the emulated AWS and its time.
+"""Runs shell scripts in which `etcd-backup`, `aws`, `sleep` and `date` use the emulated AWS and its time.
 
-    print(run_bash(aws, "invoke() { ... }; invoke restore '{\"cluster\":\"k8s.mycompany.tld\"}'"))
+    print(run_bash(aws, "etcd-backup list k8s.mycompany.tld | head -3"))
 
-Use it in `with aws.schedule():` if the script waits for a restore.
+`etcd-backup` is the real command. Of the script's variables, it only gets KOPS_STATE_STORE.
 """
 
 import json
@@ -19,6 +19,7 @@ from typing import Any, BinaryIO
 from botocore import xform_name
 from moto.s3.models import s3_backends
 
+from command import without_control_codes
 from function import ROOT, FunctionError
 
 # The AWS CLI has its own names for some parameters of the API.
@@ -34,6 +35,14 @@ call() {
 aws() { call aws "$@"; }
 sleep() { call sleep "$@" >/dev/null; }
 date() { call date "$@"; }
+etcd-backup() {
+    local code output errors
+    printf '%s\0' "$(($# + 2))" etcd-backup "${KOPS_STATE_STORE-}" "$@" >&"$COMMANDS"
+    { IFS= read -r -d '' code; IFS= read -r -d '' output; IFS= read -r -d '' errors; } <&"$ANSWERS"
+    printf '%s' "$errors" >&2
+    printf '%s' "$output"
+    return "$code"
+}
 """
 
 
@@ -52,7 +61,10 @@ def runbook_functions(cluster: str) -> str:
 
 
 def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str:
-    """Returns what the script prints. Raises CalledProcessError if it fails. `typed` is what a person enters."""
+    """Returns what the script prints. Raises CalledProcessError if it fails.
+
+    `typed` is what a person enters. With it, `etcd-backup` has a terminal.
+    """
     (commands, commands_end), (answers_end, answers) = os.pipe(), os.pipe()
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as keyboard, open(commands, "rb") as reader, open(answers, "w") as writer:
         keyboard.write(typed)
@@ -71,6 +83,9 @@ def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str
             if command == "sleep":
                 aws.advance(seconds=float(arguments[0]))
                 answer = ""
+            elif command == "etcd-backup":
+                run = aws.command(*arguments[1:], environment={"KOPS_STATE_STORE": arguments[0] or None}, typed=typed)
+                answer = f"{run.returncode % 256}\0{without_control_codes(run.stdout) if typed else run.stdout}\0{run.stderr}"
             elif command == "date":
                 answer = f"{aws.now:%H:%M:%S}"
             else:

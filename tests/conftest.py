@@ -30,12 +30,23 @@ A schedule that runs every minute goes on with unfinished restores:
     aws.finish_restore("...")               only waits, for a restore that has begun. Its function may have been killed
     with aws.schedule():                    lets the schedule run while the test does something else
 
-    run_bash(aws, script)                   runs a script with `aws lambda invoke` and `sleep`; see bash.py
+    run_bash(aws, script)                   runs a script with `etcd-backup`, `aws` and `sleep`; see bash.py
 
 They accept `settings`, and `lost_runs=5` to leave out every fifth run. Runs that fail or are killed stop nothing.
 
 A function's process handles several invocations, unless it is killed or the settings change. If two invocations run at
 the same time, each has its own process.
+
+The command (command.py) invokes the functions through Lambda's Invoke API. Its calls are in `aws.calls`, too:
+
+    run = aws.command("restore", name, "--yes")      run.returncode, run.stdout and run.stderr
+    aws.command(..., environment={"KOPS_STATE_STORE": store, "AWS_REGION": None})     None leaves a variable out
+    aws.command("restore", name, typed=f"{name}\\n")  on a terminal; answers the question. run.stdout has all output
+    run = aws.command_in_background(..., terminal=True)
+    run.wait_for("text"); run.type(CTRL_C); run.result(); run.kill()
+    aws.has_stack = False                   Lambda doesn't know the functions, so the command does the work itself
+    aws.home                                its HOME in this test. XDG_STATE_HOME is aws.home / "state"
+    aws.allow("etcd-backup", policies)      the permissions of the person
 
 Clusters (fleet.py):
 
@@ -82,15 +93,18 @@ import itertools
 import json
 import os
 import shutil
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import written_volume
+from command import QUESTION, Command
 from emulated_aws.aws import EmulatedAws
 from fleet import Cluster, make_cluster, make_kops_fleet
 from function import ROOT, Function, FunctionError, Invocation
@@ -114,6 +128,10 @@ class Aws(EmulatedAws):
         super().reset()
         self._started: dict[str, list[Function]] = {}
         self._topic = self._table = ""
+        # The invocations for whose answer a caller of the Invoke API waits.
+        self._awaited: list[Invocation] = []
+        self._home = tempfile.TemporaryDirectory(prefix="home-")
+        self.home = Path(self._home.name)
         # Settings of all functions, beside those that the stack always has.
         self.settings: dict[str, str] = {}
 
@@ -135,6 +153,29 @@ class Aws(EmulatedAws):
         self, name: str, event: Any, settings: dict[str, str] | None = None, timeout_seconds: float = 900
     ) -> Invocation:
         return self._function(name, {**self.default_settings(), **(settings or {})}).invoke(event, timeout_seconds)
+
+    def invoke_for_caller(self, name: str, event: Any) -> Invocation:
+        self._awaited.append(self.invoke_in_background(name, event))
+        return self._awaited[-1]
+
+    def _skip_wait(self) -> bool:
+        """Before any time passes, Lambda tells the callers of functions that have crashed or were killed."""
+        crashed = [invocation for invocation in self._awaited if invocation.has_crashed()]
+        for invocation in crashed:
+            with suppress(FunctionError):
+                invocation.result()
+        self._awaited = [invocation for invocation in self._awaited if not invocation.is_done]
+        return not crashed and super()._skip_wait()
+
+    def command(self, *arguments: str, typed: str = "", **options: Any) -> Command:
+        run = self.command_in_background(*arguments, **{"terminal": bool(typed), **options})
+        if typed:
+            run.wait_for(QUESTION)
+            run.type(typed)
+        return run.result()
+
+    def command_in_background(self, *arguments: str, **options: Any) -> Command:
+        return Command(self, list(arguments), self.home, **options)
 
     def restore(self, event: dict[str, Any], lost_runs: int = 0, **options: Any) -> Any:
         """Sends an event to `restore`, and waits until the restore has ended or has a problem."""
@@ -203,7 +244,7 @@ class Aws(EmulatedAws):
         return {**os.environ, **endpoint, "AWS_ACCESS_KEY_ID": program, "AWS_SECRET_ACCESS_KEY": program}
 
     def default_settings(self) -> dict[str, str]:
-        """Creates a topic and a table, as the stack does."""
+        """Creates a topic and a table, as the stack does. There are no drills, unless a test asks for them."""
         if not self._topic:
             self._topic = self.boto("sns").create_topic(Name="alerts")["TopicArn"]
             self.boto("sns").subscribe(TopicArn=self._topic, Protocol="email", Endpoint="team@mycompany.tld")
@@ -214,7 +255,7 @@ class Aws(EmulatedAws):
                 AttributeDefinitions=[{"AttributeName": "cluster", "AttributeType": "S"}],
                 BillingMode="PAY_PER_REQUEST",
             )
-        return {"ALERT_TOPIC_ARN": self._topic, "RESTORES_TABLE": self._table, **self.settings}
+        return {"ALERT_TOPIC_ARN": self._topic, "RESTORES_TABLE": self._table, "DRILL_INTERVAL_DAYS": "0", **self.settings}
 
 
 def _is_over(answer: dict[str, Any]) -> bool:

@@ -7,6 +7,7 @@ import subprocess
 import tempfile
 import uuid
 from collections import deque
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
@@ -39,9 +40,12 @@ class Invocation:
         self._answer: Any = None
         self._error: FunctionError | None = None
         self.is_done = False
+        # Gets the answer and the error.
+        self.when_done: Callable[[Any, FunctionError | None], object] = lambda answer, error: None
 
     def end(self, answer: Any, error: FunctionError | None = None) -> None:
         self._answer, self._error, self.is_done = answer, error, True
+        self.when_done(answer, error)
 
     def result(self) -> Any:
         """Waits for the answer. Skips the time in which the function only waits. Raises FunctionError."""
@@ -57,47 +61,84 @@ class Invocation:
         self._function.kill()
 
 
-class Function:
+class Process:
+    """A program that calls the emulated AWS, and has the emulated time."""
+
+    def __init__(self, aws: EmulatedAws, name: str, access_key_id: str | None = None) -> None:
+        self.name, self._aws = name, aws
+        # Each process has its own key, so that its calls can be recognized even after it was killed.
+        self.access_key_id = access_key_id or f"AKIA{name.upper().replace('-', '')[:8]:A<8}{next(_numbers):08}"
+
+    def _start(self, line: list[Any], variables: dict[str, Any], stdin: Any, stdout: Any, stderr: Any) -> None:
+        """A variable that is None is left out."""
+        with self._aws.server.lock:
+            self._clock = self._aws.clock.new_page()
+            variables = {
+                "AWS_REGION": self._aws.region,
+                "AWS_ENDPOINT_URL": self._aws.endpoint,
+                "AWS_ACCESS_KEY_ID": self.access_key_id,
+                "AWS_SECRET_ACCESS_KEY": "function",
+                "SSL_CERT_FILE": _one_certificate().name,
+                **self._clock.environment(),
+                **variables,
+            }
+            environment = {name: value for name, value in variables.items() if value is not None}
+            self._process = subprocess.Popen(
+                line, env=environment, pass_fds=self._clock.files, stdin=stdin, stdout=stdout, stderr=stderr
+            )
+            self._aws.functions[self.access_key_id] = self
+
+    def kill(self) -> None:
+        """Ends the process at once. Its calls that AWS hasn't handled yet are ignored."""
+        with self._aws.server.lock:
+            if self._aws.functions.get(self.access_key_id) is not self:
+                return
+            del self._aws.functions[self.access_key_id]
+            self._process.kill()
+            self._process.wait()
+            self._aws.clock.pages.discard(self._clock)
+            self._clock.close()
+
+    def is_running(self) -> bool:
+        return self.access_key_id in self._aws.functions and self._process.poll() is None
+
+    def waits_until(self) -> datetime | None:
+        """When the process goes on by itself. None if it works."""
+        if not self.is_running():
+            return datetime.max
+        if self._clock.waits_until() is None:
+            return None
+        return self._clock.waits_until() if self._sleeps() else None
+
+    def _sleeps(self) -> bool:
+        """If no thread has run between two looks, all of them slept at the same time."""
+        before = _sleeping_threads(self._process.pid)
+        return before is not None and before == _sleeping_threads(self._process.pid)
+
+
+class Function(Process):
     """A process that handles one invocation after the other, as in Lambda."""
 
     def __init__(self, aws: EmulatedAws, name: str, settings: dict[str, str]) -> None:
-        self.name, self.settings = name, settings
-        self._aws = aws
+        super().__init__(aws, name)
+        self.settings = settings
         self._waiting_events: deque[Invocation] = deque()
         self._current: Invocation | None = None
         # The open request for the next event.
         self._next: Request | None = None
-        # Each process has its own key, so that its calls can be recognized even after it was killed.
-        self.access_key_id = f"AKIA{name.upper()[:8]:A<8}{next(_numbers):08}"
         self._listener = aws.server.listen(self._serve)
         self._log = tempfile.TemporaryFile()
-        with aws.server.lock:
-            self._clock = aws.clock.new_page()
-            aws.functions[self.access_key_id] = self
-        self._process = subprocess.Popen(
-            [binary(name)],
-            env=self._environment(),
-            pass_fds=self._clock.files,
-            stdin=subprocess.DEVNULL,
-            stdout=self._log,
-            stderr=self._log,
-        )
+        self._start([binary(name)], self._environment(), subprocess.DEVNULL, self._log, self._log)
 
     def _environment(self) -> dict[str, str]:
         host, port = self._listener.getsockname()
         return {
-            "AWS_REGION": self._aws.region,
-            "AWS_ENDPOINT_URL": self._aws.endpoint,
-            "AWS_ACCESS_KEY_ID": self.access_key_id,
-            "AWS_SECRET_ACCESS_KEY": "function",
             "AWS_LAMBDA_RUNTIME_API": f"{host}:{port}",
             "AWS_LAMBDA_FUNCTION_NAME": self.name,
             "AWS_LAMBDA_FUNCTION_VERSION": "$LATEST",
             "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": "256",
             "AWS_LAMBDA_LOG_GROUP_NAME": f"/aws/lambda/{self.name}",
             "AWS_LAMBDA_LOG_STREAM_NAME": "tests",
-            "SSL_CERT_FILE": _one_certificate().name,
-            **self._clock.environment(),
             **self.settings,
         }
 
@@ -122,40 +163,19 @@ class Function:
             invocation.end(None, FunctionError("Runtime.ExitError", message))
 
     def kill(self) -> None:
-        """Ends the process at once. Its calls that AWS hasn't handled yet are ignored."""
         with self._aws.server.lock:
-            if self.access_key_id not in self._aws.functions:
-                return
-            del self._aws.functions[self.access_key_id]
-            self._process.kill()
-            self._process.wait()
-            self._aws.server.close(self._listener)
-            self._aws.clock.pages.discard(self._clock)
-            self._clock.close()
+            if self.access_key_id in self._aws.functions:
+                super().kill()
+                self._aws.server.close(self._listener)
 
     def logs(self) -> str:
         """Everything that the process has written so far."""
-        size = os.fstat(self._log.fileno()).st_size
-        return os.pread(self._log.fileno(), size, 0).decode()
+        return text_in(self._log)
 
     # For the emulated AWS
 
-    def is_running(self) -> bool:
-        return self.access_key_id in self._aws.functions and self._process.poll() is None
-
     def is_working(self) -> bool:
         return self._current is not None or bool(self._waiting_events)
-
-    def waits_until(self) -> datetime | None:
-        """When the process goes on by itself. None if it works."""
-        if not self.is_running():
-            return datetime.max
-        if self._clock.waits_until() is None:
-            return None
-        # If no thread has run between two looks, all of them slept at the same time.
-        before = _sleeping_threads(self._process.pid)
-        all_sleep = before is not None and before == _sleeping_threads(self._process.pid)
-        return self._clock.waits_until() if all_sleep else None
 
     def _time_out(self, invocation: Invocation) -> None:
         if invocation is self._current:
@@ -202,8 +222,13 @@ class Function:
 def binary(name: str) -> Path:
     path = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug" / name
     if not path.exists():
-        raise FileNotFoundError(f"{path} doesn't exist; run `cargo build -p {name}`")
+        raise FileNotFoundError(f"{path} doesn't exist; run `cargo build`")
     return path
+
+
+def text_in(file: IO[bytes]) -> str:
+    """Reads a file to which a process may still be writing."""
+    return os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0).decode(errors="replace")
 
 
 @cache

@@ -90,19 +90,24 @@ class RestoreRules:
 def run_commands(aws: Any, message: str, beginning: str = "aws ") -> str:
     """Pastes those lines of a message into a shell that begin like this. Returns what they print.
 
-    `kubectl` only prints its arguments.
+    `kubectl` only prints its arguments. `etcd-backup` may refuse or have findings, but its usage must be right.
     """
     commands = re.findall(f"^(?:{beginning}).*", message, re.MULTILINE)
     assert commands, message
-    printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', runbook_functions(""), *commands]))
+    commands = [f"{{ {line}\n}} 2>&1 || [[ $? = [13] ]]" if line.startswith("etcd-backup ") else line for line in commands]
+    old = runbook_functions("") if any(line.startswith("invoke ") for line in commands) else ""
+    printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', old, *commands]))
     assert not re.search("^InvalidEvent: ", printed, re.MULTILINE), printed
     return printed
 
 
 def invoke_offered(aws: Any, message: str) -> Any:
-    """Pastes the first line of a message that begins with `invoke`. Returns the whole answer, and not only its text."""
-    command = re.search("^invoke .*", message, re.MULTILINE)[0]
-    answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, f"{runbook_functions('')}jq() {{ cat; }}\n{command}"))
+    """Pastes the first line of a message that begins with `etcd-backup`, with `-o json`. Returns the answer."""
+    command = re.search(r"^(invoke .*|etcd-backup [a-z]+ (.* )?--region .*)", message, re.MULTILINE)[0]
+    if command.startswith("invoke "):
+        answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, f"{runbook_functions('')}jq() {{ cat; }}\n{command}"))
+    else:
+        answer = json.loads(run_bash(aws, f"{command} -o json || [[ $? = [13] ]]"))
     assert "errorType" not in answer, answer
     return answer
 

@@ -24,9 +24,9 @@ from moto.core.exceptions import ServiceException
 from moto.core.model_instances import reset_model_data
 from moto.ec2.models import ec2_backends
 
-from . import dlm, ebs, ec2, masters, other_services, s3
+from . import dlm, ebs, ec2, invoke, masters, other_services, s3
 from .by_moto import answer_by_moto
-from .call import Answer, AwsError, Call, answer_of, answer_of_error, read_call
+from .call import LATER, Answer, AwsError, Call, answer_of, answer_of_error, read_call
 from .clock import Clock
 from .permissions import Permissions, read_policies
 from .server import Request, Server
@@ -34,7 +34,7 @@ from .server import Request, Server
 Operation = Callable[["EmulatedAws", Call], "dict[str, Any] | Answer"]
 OPERATIONS: dict[str, Operation] = {
     name: operation
-    for service in (ec2, dlm, ebs, s3, other_services)
+    for service in (ec2, dlm, ebs, s3, invoke, other_services)
     for name, operation in service.OPERATIONS.items()
 }
 
@@ -101,6 +101,8 @@ class EmulatedAws:
         self.role_assumable_after_seconds = 10.0
         self.demanded_role_tags: set[str] = set()
         self.page_size = 1000
+        # Whether Lambda knows the functions.
+        self.has_stack = True
         # The EBS direct APIs: blocks in a page, KMS keys that can't be used, and functions that damage the next blocks.
         self.blocks_page_size = 10_000
         self.unusable_keys: set[str] = set()
@@ -215,6 +217,10 @@ class EmulatedAws:
         """Whether masters can use the data on a volume."""
         return True
 
+    def invoke_for_caller(self, name: str, event: Any) -> Any:
+        """Starts an invocation for a call of Lambda's Invoke API."""
+        raise NotImplementedError
+
     def begin_terminating(self, instance: Any) -> None:
         masters.begin_terminating(self, instance)
 
@@ -320,7 +326,7 @@ class EmulatedAws:
             observe(call)
         if faults and not errors:
             call.request.close_connection()
-        else:
+        elif answer is not LATER:
             headers = {**answer.headers, **s3.region_header(self, call), "x-amzn-RequestId": call.request_id}
             call.request.answer(answer.status, headers, answer.body)
 

@@ -37,6 +37,10 @@ class Answer:
     body: bytes
 
 
+# From an operation that keeps the request, and answers it by itself.
+LATER = Answer(0, {}, b"")
+
+
 @dataclass(eq=False)
 class Call:
     """A call to AWS."""
@@ -72,7 +76,7 @@ class Call:
 
     @property
     def is_write(self) -> bool:
-        return not self.operation.startswith(("Describe", "Get", "List", "Query", "Scan"))
+        return not self.operation.startswith(("Describe", "Get", "Invoke", "List", "Query", "Scan"))
 
     @property
     def name(self) -> str:

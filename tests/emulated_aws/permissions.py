@@ -13,6 +13,7 @@ from moto.dynamodb.models import dynamodb_backends
 from moto.iam.models import iam_backends
 
 from .call import AwsError, Call
+from .invoke import function_arn
 from .s3 import bucket_of
 
 if TYPE_CHECKING:
@@ -37,10 +38,15 @@ class Permissions:
     denied: list[Need] = field(default_factory=list)
     # Which statement allowed which action.
     used: set[tuple[int, str]] = field(default_factory=set)
+    # AWS doesn't document whether the tags of StartSnapshot are checked with the condition key ec2:CreateAction.
+    start_snapshot_sets_create_action: bool = False
 
     def check(self, aws: "EmulatedAws", call: Call) -> None:
         """Raises AwsError if the call needs anything that isn't allowed."""
         needs = _needs(aws, call) + _needs_of_keys(aws, call)
+        if call.operation == "StartSnapshot" and not self.start_snapshot_sets_create_action:
+            for need in needs:
+                need.context.pop("ec2:createaction", None)
         applying = [
             [index for index, statement in enumerate(self.statements) if _applies(statement, need)] for need in needs
         ]
@@ -54,10 +60,11 @@ class Permissions:
         return bool(indexes) and all(self.statements[index]["Effect"] == "Allow" for index in indexes)
 
     def unused(self) -> list[tuple[int, str]]:
-        """The actions of each statement that no call needed."""
+        """The allowed actions of each statement that no call needed."""
         return [
             (index, action)
             for index, statement in enumerate(self.statements)
+            if statement["Effect"] == "Allow"
             for action in _listed(statement["Action"])
             if not any(used == index and _is_like(name, action) for used, name in self.used)
         ]
@@ -182,6 +189,8 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
             key = parameters["KeyId"]
             alias = {"kms:requestalias": [key]} if key.startswith("alias/") else {}
             return [Need(call.name, aws.boto("kms").describe_key(KeyId=key)["KeyMetadata"]["Arn"], alias)]
+        case "lambda" if call.operation == "Invoke":
+            return [Need("lambda:InvokeFunction", function_arn(aws, call), {})]
         case "sts":
             return []
         case "sns":

@@ -1,0 +1,41 @@
+"""Lambda's Invoke API. The server has only one thread, so it keeps a request until the function has answered."""
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from .call import LATER, Answer, AwsError, Call
+
+if TYPE_CHECKING:
+    from .aws import EmulatedAws
+
+_FUNCTIONS = {f"etcd-backup-{name}": name for name in ("audit", "converge", "restore", "undelete")}
+
+
+def function_arn(aws: "EmulatedAws", call: Call) -> str:
+    return f"arn:aws:lambda:{call.region}:{aws.account}:function:{call.parameters['FunctionName']}"
+
+
+def invoke(aws: "EmulatedAws", call: Call) -> Answer:
+    """The function goes on if the caller closes the connection. Its errors have the status 200, and a header."""
+    name = _FUNCTIONS.get(call.parameters["FunctionName"])
+    if not (name and aws.has_stack and call.region == aws.region):
+        raise AwsError("ResourceNotFoundException", f"Function not found: {function_arn(aws, call)}", 404, Type="User")
+    kind = call.request.headers.get("x-amz-invocation-type", "RequestResponse")
+    if kind == "DryRun":
+        return Answer(204, {}, b"")
+    invocation = aws.invoke_for_caller(name, json.loads(call.request.body or "{}"))
+    if kind == "Event":
+        return Answer(202, {}, b"")
+
+    def answer(result: Any, error: Any) -> None:
+        headers = {"Content-Type": "application/json", "X-Amz-Executed-Version": "$LATEST", "x-amzn-RequestId": invocation.id}
+        if error:
+            headers["X-Amz-Function-Error"] = "Unhandled"
+            result = {"errorType": error.type, "errorMessage": error.message}
+        call.request.answer(200, headers, json.dumps(result).encode())
+
+    invocation.when_done = answer
+    return LATER
+
+
+OPERATIONS: dict[str, Any] = {"lambda:Invoke": invoke}
