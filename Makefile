@@ -28,7 +28,7 @@ help: ## List these targets
 
 .PHONY: demo
 demo: ## Lose a cluster's etcd and restore it, on an emulated AWS; no account needed
-	@cargo build --locked --bins $(FUNCTIONS:%=-p %) & nice $(MAKE) --silent .venv/installed; wait $$!
+	@cargo build --locked --workspace --bins & nice $(MAKE) --silent .venv/installed; wait $$!
 	@$(PYTHON) tests/demo.py
 
 .PHONY: test
@@ -49,6 +49,13 @@ lint: .venv/installed .venv-sam/installed ## Check format, Rust code, the templa
 	cargo clippy $(CARGO_FLAGS) --bins -- -D warnings
 	$(SAM_ENVIRONMENT) sam validate --lint
 	$(PYTHON) tests/links.py
+
+.PHONY: reference
+reference: ## Write the help of the command to docs/reference.md
+	cargo build $(CARGO_FLAGS) --bins
+	{ sed '/^<!-- Begin of/q' docs/reference.md; target/debug/etcd-backup help-markdown; \
+	  sed -n '/^<!-- End of/,$$p' docs/reference.md; } > target/reference.md
+	mv target/reference.md docs/reference.md
 
 .PHONY: package
 package: .venv-sam/installed ## Build the archive of a release, dist/etcd-backup.tar.gz
