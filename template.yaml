@@ -48,6 +48,14 @@ Parameters:
     Type: String
     Default: cron(0 8 * * ? *)
     Description: When to audit the backups, in UTC. Audit at least once a day, or an alarm goes off.
+  DrillIntervalDays:
+    Type: Number
+    Default: 7
+    MinValue: 0
+    MaxValue: 365
+    Description: >-
+      Days between two drills of a cluster. A drill restores a backup to new volumes and deletes them again. It doesn't touch
+      the cluster. With 0, no drill begins by itself.
   AlertEmail:
     Type: String
     Default: ''
@@ -115,6 +123,7 @@ Globals:
         ALERT_TOPIC_ARN: !If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]
         RESTORES_TABLE: !Ref Restores
         STATE_STORE: !Ref StateStore
+        DRILL_INTERVAL_DAYS: !Ref DrillIntervalDays
 
 Resources:
   ConvergeFunction:
@@ -207,6 +216,7 @@ Resources:
                 - ec2:DescribeVolumes
                 - ec2:DescribeSnapshots
                 - ec2:DescribeInstances
+                - autoscaling:DescribeAutoScalingGroups
                 - dlm:GetLifecyclePolicies
                 - dlm:GetLifecyclePolicy
               Resource: '*'
@@ -247,7 +257,7 @@ Resources:
       # Lambda may deliver an event hours later. By then, another restore could do harm.
       EventInvokeConfig: {MaximumRetryAttempts: 0, MaximumEventAgeInSeconds: 60}
       Events:
-        # This goes on with unfinished restores, and checks each cluster once a day.
+        # This goes on with unfinished restores, checks each cluster once a day, and begins drills.
         EveryMinute:
           Type: ScheduleV2
           Properties:
@@ -261,10 +271,7 @@ Resources:
         - Version: '2012-10-17'
           Statement:
             - Effect: Allow
-              Action:
-                - ec2:DescribeInstances
-                - ec2:DescribeInstanceAttribute
-                - autoscaling:DescribeAutoScalingGroups
+              Action: [ec2:DescribeInstances, ec2:DescribeInstanceAttribute]
               Resource: '*'
             - Effect: Allow
               Action: [dynamodb:PutItem, dynamodb:Scan]
@@ -308,7 +315,8 @@ Resources:
               Action: ec2:CreateTags
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:*:snapshot/*
               Condition:
-                'Null': {aws:RequestTag/etcd-backup/unused: 'false', aws:RequestTag/KubernetesCluster: 'true'}
+                'Null': {aws:RequestTag/etcd-backup/unused: 'false'}
+                ForAllValues:StringLike: {aws:TagKeys: etcd-backup/*}
             # The data of a restore is written to new snapshots, and read back.
             - Effect: Allow
               Action: ebs:StartSnapshot
@@ -339,6 +347,7 @@ Resources:
               Resource: !Sub arn:${AWS::Partition}:kms:${AWS::Region}:${AWS::AccountId}:key/*
               Condition: {StringEquals: {kms:RequestAlias: alias/aws/ebs}}
             # EC2 and EBS use the keys on behalf of the function. Only kms:CreateGrant has the second condition's key.
+            # The names in kms:ViaService end in amazonaws.com in all partitions, also in China.
             - !If
               - HasKmsKeys
               - Effect: Allow
@@ -352,7 +361,7 @@ Resources:
                 Resource: !Ref KmsKeyArns
                 Condition:
                   StringEquals:
-                    kms:ViaService: [!Sub 'ec2.${AWS::Region}.${AWS::URLSuffix}', !Sub 'ebs.${AWS::Region}.${AWS::URLSuffix}']
+                    kms:ViaService: [!Sub 'ec2.${AWS::Region}.amazonaws.com', !Sub 'ebs.${AWS::Region}.amazonaws.com']
                   BoolIfExists: {kms:GrantIsForAWSResource: 'true'}
               - !Ref AWS::NoValue
 
@@ -384,7 +393,7 @@ Resources:
             - Effect: Allow
               Action: [kms:GenerateDataKey*, kms:Decrypt]
               Resource: '*'
-              Condition: {StringLike: {kms:ViaService: !Sub 'sns.*.${AWS::URLSuffix}'}}
+              Condition: {StringLike: {kms:ViaService: !Sub 'sns.*.amazonaws.com'}}
 
   # These permissions give access to the Secrets in etcd's backups.
   ReadBackups:
@@ -395,7 +404,7 @@ Resources:
         Version: '2012-10-17'
         Statement:
           - Effect: Allow
-            Action: [ec2:DescribeVolumes, ec2:DescribeSnapshots]
+            Action: [ec2:DescribeVolumes, ec2:DescribeSnapshots, autoscaling:DescribeAutoScalingGroups]
             Resource: '*'
           - Effect: Allow
             Action: [ebs:ListSnapshotBlocks, ebs:GetSnapshotBlock]
@@ -409,9 +418,9 @@ Resources:
               Condition:
                 StringLike:
                   kms:ViaService:
-                    - !Sub ec2.${AWS::Region}.${AWS::URLSuffix}
-                    - !Sub ebs.${AWS::Region}.${AWS::URLSuffix}
-                    - !Sub s3.*.${AWS::URLSuffix}
+                    - !Sub ec2.${AWS::Region}.amazonaws.com
+                    - !Sub ebs.${AWS::Region}.amazonaws.com
+                    - !Sub s3.*.amazonaws.com
             - !Ref AWS::NoValue
           - Effect: Allow
             Action: [dynamodb:GetItem, dynamodb:UpdateItem]
@@ -523,9 +532,9 @@ Resources:
   FindingsCritical:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: |-
+      AlarmDescription: !Sub |-
         The latest audit has critical findings. Its message says what to do, and so does this command:
-        invoke audit '{}'
+        etcd-backup audit --region ${AWS::Region}
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       OKActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       Namespace: EtcdBackup

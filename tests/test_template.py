@@ -7,17 +7,20 @@ import shutil
 import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
 import boto3
 import pytest
+from botocore.exceptions import ClientError
 
 from bash import blocks, run_with_real_cli
+from conftest import SCHEDULED_EVENT
 from fleet import kops_fleets
 from function import ROOT, FunctionError
-from restore_rules import run_commands
+from restore_rules import UNUSED, event_to_carry_out, run_commands
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
 TRUST_IN_EC2 = json.dumps(
@@ -152,19 +155,30 @@ class DeployedFunction:
     def __init__(self, aws: Any, name: str, settings: dict[str, str], policies: list[Any]) -> None:
         self.settings = settings
         self._aws, self._name = aws, name
-        self._permissions = aws.allow(name, policies)
+        self.permissions = aws.allow(name, policies)
 
     def invoke(self, event: Any) -> Any:
         return self._aws.invoke(self._name, event, settings=self.settings)
 
+    def boto(self, service: str) -> Any:
+        """A client with the function's permissions, as an attacker would have it who controls its code."""
+        environment = self._aws.environment_of(self._name)
+        return boto3.client(
+            service,
+            region_name=environment["AWS_REGION"],
+            endpoint_url=environment["AWS_ENDPOINT_URL"],
+            aws_access_key_id=environment["AWS_ACCESS_KEY_ID"],
+            aws_secret_access_key=environment["AWS_SECRET_ACCESS_KEY"],
+        )
+
     def check_permissions(self) -> None:
         """Checks that the function had all permissions that it needed, and that it needed all that it has."""
-        assert self._permissions.denied == []
-        assert self._permissions.unused() == []
+        assert self.permissions.denied == []
+        assert self.permissions.unused() == []
 
 
 def test_functions_need_exactly_their_permissions(aws, functions):
-    converge, schedule = functions["converge"], {"source": "aws.scheduler"}
+    converge, schedule = functions["converge"], SCHEDULED_EVENT
     aws.boto("iam").create_role(RoleName="converge-role", AssumeRolePolicyDocument="{}", Tags=[{"Key": "owner", "Value": "platform"}])
     aws.demanded_role_tags = {"owner"}
     policy_id = converge.invoke(schedule)["policy_id"]
@@ -174,12 +188,14 @@ def test_functions_need_exactly_their_permissions(aws, functions):
 
     # This cluster also has a node that only runs an API server.
     cluster = aws.kops_fleet(next(fleet for fleet in kops_fleets() if "k8s.io/role/apiserver" in json.dumps(fleet)))
-    cluster.write_control_files(STATE_STORE)
+    cluster.write_spec(cluster.write_control_files(STATE_STORE))
     cluster.back_up()
     with pytest.raises(FunctionError, match="no etcd volume"):
         functions["undelete"].invoke({"cluster": "typo", "namespace": "shop"})
     assert functions["restore"].invoke({"cluster": cluster.name, "action": "backup"})["backups"]
     aws.advance(hours=1)
+    functions["restore"].invoke(schedule)  # the first check is a drill
+    assert any(call.operation == "DeleteVolume" for call in aws.calls)
     [key] = [key["KeyId"] for key in aws.boto("kms").list_keys()["Keys"]]
     event = {"cluster": cluster.name, "kms_key_id": key}
     assert aws.plan_and_restore(event, settings=functions["restore"].settings)["stage"] == "done"
@@ -194,6 +210,50 @@ def test_functions_need_exactly_their_permissions(aws, functions):
 
     for function in functions.values():
         function.check_permissions()
+
+
+@pytest.mark.parametrize("sets_create_action", [True, False])
+def test_restore_can_only_delete_what_it_has_made_and_never_used(aws, functions, sets_create_action):
+    restore, cluster = functions["restore"], aws.cluster(masters=1)
+    restore.permissions.start_snapshot_sets_create_action = sets_create_action
+    cluster.write_control_files(STATE_STORE)
+    backup, other_backup = cluster.back_up().values()
+    assert aws.plan_and_restore({"cluster": cluster.name}, settings=restore.settings)["stage"] == "done"
+
+    # A restore stops with one of two new volumes, and is cancelled.
+    before = {*aws.ec2.volumes, *aws.ec2.snapshots}
+    plan = restore.invoke({"cluster": cluster.name, "action": "plan"})
+    aws.fail("ec2", "CreateVolume", nth=2, count=3, code="VolumeLimitExceeded", status=400)
+    assert restore.invoke(event_to_carry_out(plan))["problem"]
+    assert sorted(id[:3] for id in {*aws.ec2.volumes, *aws.ec2.snapshots} - before) == ["sna", "sna", "vol"]
+    assert restore.invoke({"cluster": cluster.name, "action": "cancel"})["stage"] == "cancelled"
+    assert {*aws.ec2.volumes, *aws.ec2.snapshots} == before
+    assert restore.permissions.denied == []
+
+    # A copy of a backup has no real volume. Another backup has only kops's newer tag.
+    aws.ec2.snapshots[backup].volume.id = "vol-ffffffff"
+    del aws.ec2.tags[other_backup]["KubernetesCluster"]
+    written = {id for id in aws.ec2.snapshots if UNUSED in aws.ec2.tags[id]}
+    foreign = aws.boto("ec2").create_volume(AvailabilityZone="eu-west-2a", Size=1)["VolumeId"]
+    aws.take_snapshot(foreign, {})
+    ec2 = restore.boto("ec2")
+    for id in {*aws.ec2.volumes, *aws.ec2.snapshots} - written:
+        for tags in ([{"Key": "KubernetesCluster"}], []):
+            with suppress(ClientError):
+                ec2.delete_tags(Resources=[id], **({"Tags": tags} if tags else {}))
+        for key in (UNUSED, UNUSED.upper()):
+            with suppress(ClientError):
+                ec2.create_tags(Resources=[id], Tags=[{"Key": key, "Value": plan["restore_id"]}])
+        with pytest.raises(ClientError, match="UnauthorizedOperation"):
+            ec2.delete_volume(VolumeId=id) if id in aws.ec2.volumes else ec2.delete_snapshot(SnapshotId=id)
+    ec2.delete_snapshot(SnapshotId=written.pop())
+
+
+def test_keys_can_be_used_in_china(release):
+    """The URLs of AWS end in amazonaws.com.cn there, but the names in kms:ViaService don't."""
+    conditions = re.findall(r'"kms:ViaService": ?(\[.*?\]|{.*?"\s*})', (release / "template.json").read_text(), re.DOTALL)
+    names = re.findall(r'"(\w+\.[^"]+)"', "".join(conditions))
+    assert names and all(name.endswith(".amazonaws.com") for name in names)
 
 
 def break_everything(aws: Any, role: str, policy_id: str) -> None:
@@ -222,7 +282,8 @@ def test_an_alarm_tells_the_topic_when_critical_findings_begin_and_end(aws, rele
     assert (alarm["ComparisonOperator"], alarm["TreatMissingData"]) == ("GreaterThanThreshold", "ignore")
 
     aws.cluster(masters=1)
-    assert "CRITICAL policy_missing" in run_commands(aws, alarm["AlarmDescription"], "invoke ")
+    description = alarm["AlarmDescription"]["Fn::Sub"].replace("${AWS::Region}", aws.region)
+    assert "CRITICAL policy_missing" in run_commands(aws, description, "etcd-backup ")
     aws.invoke("converge", {})
     aws.invoke("audit", {})
     values = [

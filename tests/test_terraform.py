@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from bash import blocks, run_bash, runbook_functions
+from conftest import SCHEDULED_EVENT
 
 
 def start_terraform(aws: Any, directory: Path) -> Callable[..., None]:
@@ -40,7 +41,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     before = copy.deepcopy(policy.details["Schedules"])
 
     # Right after its deployment, the stack invokes converge.
-    assert aws.invoke("converge", {"source": "aws.scheduler"})["outcome"] == "drifted"
+    assert aws.invoke("converge", SCHEDULED_EVENT)["outcome"] == "drifted"
     plan = aws.invoke("converge", {"action": "plan"})
     assert "retain_rule.count: 7 → 14" in plan["text"]
     terraform("plan", "-detailed-exitcode")

@@ -28,6 +28,7 @@ variable "tags_to_add" { default = null }
 variable "role_name" { default = null }
 variable "permissions_boundary" { default = null }
 variable "audit_schedule" { default = null }
+variable "drill_interval_days" { default = null }
 variable "alert_email" { default = null }
 variable "alert_topic_arn" { default = null }
 variable "state_store" { default = null }
@@ -50,6 +51,7 @@ locals {
     RoleName            = var.role_name
     PermissionsBoundary = var.permissions_boundary
     AuditSchedule       = var.audit_schedule
+    DrillIntervalDays   = var.drill_interval_days
     AlertEmail          = var.alert_email
     AlertTopicArn       = var.alert_topic_arn
     StateStore          = var.state_store

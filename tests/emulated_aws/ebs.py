@@ -1,7 +1,7 @@
 """The EBS direct APIs. They read and write the blocks of an image file.
 
 The attribute `image` of a volume or snapshot has the path of the file. Without an image, the volume is blank. Blocks
-that have only zeros don't exist.
+that have only zeros don't exist, unless they were written with these APIs.
 
 Kubernetes renews its Leases as long as etcd runs. So `live_until` says how new the data in an image is: in the Leases that
 the emulated AWS returns, this is the time of the last renewal.
@@ -10,6 +10,7 @@ the emulated AWS returns, this is the time of the last renewal.
 import base64
 import hashlib
 import os
+import random
 import re
 import tempfile
 from datetime import UTC, datetime, timedelta
@@ -35,7 +36,7 @@ def list_blocks(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     snapshot = _snapshot(aws, call)
     size = min(call.parameters.get("MaxResults") or 10_000, aws.blocks_page_size)
     start = int(call.parameters.get("NextToken") or call.parameters.get("StartingBlockIndex") or 0)
-    indexes = [index for index in _written_blocks(snapshot.image) if index >= start]
+    indexes = [index for index in getattr(snapshot, "blocks", None) or _written_blocks(snapshot.image) if index >= start]
     expires = aws.now.replace(tzinfo=UTC) + timedelta(days=7)
     return {
         "Blocks": [{"BlockIndex": index, "BlockToken": _token(snapshot, index)} for index in indexes[:size]],
@@ -76,7 +77,7 @@ def renewed(data: bytes, at: datetime | None) -> bytes:
 
 
 def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
-    """Begins a snapshot without a volume. It fails if it isn't completed in time."""
+    """Begins a snapshot without a volume. It fails if it gets no block for `Timeout` minutes, and isn't completed."""
     parameters = call.parameters
     token = parameters.get("ClientToken")
     if token in aws.snapshot_tokens:
@@ -84,6 +85,8 @@ def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
         if started_with != parameters:
             raise AwsError("ConflictException", "The client token was used before with other parameters.", 409)
         return _started(aws, snapshot)
+    if not 10 <= parameters.get("Timeout", 60) <= 4320:
+        raise AwsError("ValidationException", "Timeout must be from 10 to 4320 minutes.")
     if parameters.get("KmsKeyArn") and not parameters.get("Encrypted"):
         raise AwsError("ValidationException", "KmsKeyArn requires Encrypted.")
     if parameters.get("KmsKeyArn") in aws.unusable_keys:
@@ -100,12 +103,17 @@ def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     aws.ec2.tags[snapshot.id].update({tag["Key"]: tag["Value"] for tag in parameters.get("Tags", [])})
     if token:
         aws.snapshot_tokens[token] = snapshot, parameters
-    aws.clock.after(60 * parameters.get("Timeout", 60), lambda: _give_up(snapshot))
+    snapshot.timeout, snapshot.written_at = timedelta(minutes=parameters.get("Timeout", 60)), aws.now
+    _give_up_if_idle(aws, snapshot)
     return _started(aws, snapshot)
 
 
-def _give_up(snapshot: Any) -> None:
-    if snapshot.written is not None:
+def _give_up_if_idle(aws: "EmulatedAws", snapshot: Any) -> None:
+    if snapshot.written is None:
+        return
+    if aws.now < snapshot.written_at + snapshot.timeout:
+        aws.clock.at(snapshot.written_at + snapshot.timeout, lambda: _give_up_if_idle(aws, snapshot))
+    else:
         snapshot.status, snapshot.written = "error", None
 
 
@@ -132,6 +140,7 @@ def put_block(aws: "EmulatedAws", call: Call) -> Answer:
     with open(snapshot.image, "r+b") as image:
         os.pwrite(image.fileno(), aws.change_written_block(data), index * BLOCK_BYTES)
     snapshot.written.add(index)
+    snapshot.written_at = aws.now
     return Answer(201, {"x-amz-Checksum": checksum, "x-amz-Checksum-Algorithm": "SHA256"}, b"")
 
 
@@ -139,9 +148,37 @@ def complete_snapshot(aws: "EmulatedAws", call: Call) -> Answer:
     snapshot = _open_snapshot(aws, call)
     if call.request.headers["x-amz-changedblockscount"] != str(len(snapshot.written)):
         raise AwsError("ValidationException", "ChangedBlocksCount isn't the number of written blocks.")
-    snapshot.written = None
+    if snapshot.encrypted:
+        _add_noise(snapshot)
+    snapshot.blocks, snapshot.written = sorted(snapshot.written), None
     aws.clock.after(aws.snapshot_pending_seconds, lambda: setattr(snapshot, "status", "completed"))
     return Answer(202, {"Content-Type": "application/json"}, b'{"Status": "pending"}')
+
+
+def _add_noise(snapshot: Any) -> None:
+    """On an encrypted volume, blocks that were never written read as noise (coldsnap, issues 395 and 470).
+
+    Here only the first block of each hole does, so that the image stays small.
+    """
+    with open(snapshot.image, "r+b") as image:
+        for index in {index + 1 for index in snapshot.written} - snapshot.written - {snapshot.volume_size << 11}:
+            os.pwrite(image.fileno(), random.Random(index).randbytes(BLOCK_BYTES), index * BLOCK_BYTES)
+
+
+def hide_new_snapshots(aws: "EmulatedAws", seconds: float) -> None:
+    """From now on, each of these APIs says for some time that a snapshot doesn't exist (coldsnap, issues 43 and 141).
+
+    The time begins when the API is first asked for the snapshot.
+    """
+    asked_at: dict[tuple[str, str], datetime] = {}
+
+    def hide(call: Call) -> None:
+        if call.service == "ebs" and (id := call.parameters.get("SnapshotId")):
+            if call.at < asked_at.setdefault((call.operation, id), call.at) + timedelta(seconds=seconds):
+                message = f"The snapshot {id} does not exist."
+                aws.fail("ebs", call.operation, code="ResourceNotFoundException", status=404, message=message)
+
+    aws.before_each_call.append(hide)
 
 
 def _open_snapshot(aws: "EmulatedAws", call: Call) -> Any:
