@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import select
 import subprocess
 import tempfile
 import termios
@@ -81,10 +82,14 @@ class Command(Process):
         self._wait(lambda: text in without_control_codes(self.stdout + self.stderr))
 
     def type(self, keys: str) -> None:
-        """Types on the terminal, as soon as the command waits."""
-        self._wait(self._sleeps)
-        if self.is_running():
-            os.write(self._terminal, keys.encode())
+        """Types on the terminal. The time stands still until the echo shows that the keys have arrived."""
+        echo = keys.replace(CTRL_C, "^C").replace("\n", "\r\n")
+        with self._aws.server.lock:
+            earlier = len(self.stdout)
+            if self.is_running():
+                os.write(self._terminal, keys.encode())
+            while self.is_running() and echo not in self.stdout[earlier:]:
+                select.select([self._terminal], [], [], 1)
 
     def kill(self) -> None:
         with self._aws.server.lock:
