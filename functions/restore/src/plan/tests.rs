@@ -1,1 +1,218 @@
+//! Each case changes the healthy example cluster, and looks at one part of the plan.
 
+use etcd_backup_core::cluster::{Encryption, SnapshotState};
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::folder::CREATED;
+use etcd_backup_core::state_store::MemberSpec;
+use etcd_backup_core::tags::NAME;
+use insta::assert_snapshot;
+
+use super::*;
+use crate::example::{
+    self, MEMBERS, brief, member_tags, restore_tags, snapshot, spec, time, volume,
+};
+
+/// A part of the plan with its warnings, or the kind of the problem.
+fn plan(part: fn(&Plan) -> String, change: impl FnOnce(&mut Inventory, &mut Event)) -> String {
+    let (mut cluster, mut event) = (example::cluster(&["main", "events"]), example::event());
+    change(&mut cluster, &mut event);
+    let settings = example::settings();
+    let mut situation = example::situation(&event, &settings, cluster);
+    if event.copy {
+        let snapshots = copy::newest(&event, &situation.inventory.snapshots);
+        situation.source = Source::Copies {
+            snapshots,
+            warnings: Vec::new(),
+        };
+    }
+    match decide(&situation, time("07:00"), time("07:00")) {
+        Ok(plan) => {
+            // The fields of a problem with a folder are tested where it is found.
+            let warnings = plan
+                .warnings
+                .iter()
+                .map(|warning| brief(warning).split(",cluster:").next().unwrap().to_owned());
+            [part(&plan)].into_iter().chain(warnings).join(" ! ")
+        }
+        Err(problem) => <&str>::from(problem.kind()).to_owned(),
+    }
+}
+
+fn remains(plan: &Plan) -> String {
+    plan.remains.as_ref().map_or("lost".to_owned(), brief)
+}
+
+fn members(plan: &Plan) -> String {
+    plan.new_volumes().map(|(key, _)| key).join(" ")
+}
+
+fn zones(plan: &Plan) -> String {
+    plan.new_volumes()
+        .map(|(key, _)| &plan.members[key].zone)
+        .join(" ")
+}
+
+fn main_a(plan: &Plan) -> &etcd_backup_core::plan::Replacement {
+    &plan.members[&MemberKey::new(MAIN, "a")]
+}
+
+fn old(plan: &Plan) -> String {
+    main_a(plan).old.iter().join(" ")
+}
+
+fn spec_of_main_a(cluster: &mut Inventory) -> &mut MemberSpec {
+    &mut cluster.state_store.spec.as_mut().unwrap().etcd_clusters[0].etcd_members[0]
+}
+
+#[test]
+fn a_cluster_is_lost_if_nothing_can_have_newer_data() {
+    let pending = |at| {
+        move |c: &mut Inventory, _: &mut Event| {
+            c.lose("main");
+            (c.snapshots[2].state, c.snapshots[2].started) = (SnapshotState::Pending, time(at));
+        }
+    };
+    assert_snapshot!(plan(remains, |_, _| {}), @"Volume:main-a");
+    assert_snapshot!(plan(remains, |c, _| c.lose("main")), @"lost");
+    assert_snapshot!(plan(remains, |c, _| c.volumes.retain(|v| v.id.as_str() == "main-c")), @"Volume:main-c");
+    assert_snapshot!(plan(remains, |c, _| c.volumes.iter_mut().for_each(|v| v.tags.retain(|key, _| key == NAME))), @"Volume:main-a");
+    assert_snapshot!(plan(remains, pending("06:30")), @"PendingSnapshot:snap-main-b");
+    assert_snapshot!(plan(remains, pending("05:30")), @"lost");
+}
+
+#[test]
+fn the_other_etcd_clusters_always_begin_anew() {
+    assert_snapshot!(plan(members, |_, _| {}), @"events/a events/b events/c main/a main/b main/c");
+    assert_snapshot!(plan(members, |c, _| c.lose("main")), @"events/a events/b events/c main/a main/b main/c");
+    assert_snapshot!(plan(members, |c, _| *c = example::cluster(&["main", "cilium"])), @"cilium/a cilium/b cilium/c main/a main/b main/c");
+    assert_snapshot!(plan(members, |c, _| *c = example::cluster(&["main", "own"])), @"main/a main/b main/c ! UnknownEtcdCluster:own");
+    // Only the backup is left, and it names the members.
+    assert_snapshot!(plan(members, |c, _| *c = Inventory { groups: c.groups.clone(), ..Inventory::default() }), @"events/a events/b events/c main/a main/b main/c");
+}
+
+#[test]
+fn the_spec_counts_more_than_leftovers() {
+    let with = |spec| {
+        move |c: &mut Inventory, _: &mut Event| {
+            c.lose("");
+            c.state_store.spec = spec;
+        }
+    };
+    assert_snapshot!(plan(members, with(Some(spec(&["main"], &["b"])))), @"main/b ! MoreMasters:[b]");
+    assert_snapshot!(plan(members, with(None)), @"events/a events/b events/c main/a main/b main/c");
+    assert_snapshot!(plan(members, |c, _| c.state_store.spec = Some(spec(&["main"], &MEMBERS))), @"main/a main/b main/c");
+    // Masters would still find the volumes of members that the spec no longer has.
+    assert_snapshot!(plan(members, |c, _| c.state_store.spec = Some(spec(&["main"], &["b"]))), @"main/a main/b main/c");
+}
+
+#[test]
+fn a_volume_is_like_the_old_one_or_as_the_spec_says() {
+    let kind = |plan: &Plan| brief(&main_a(plan).new.as_ref().unwrap().kind);
+    assert_snapshot!(plan(kind, |c, _| spec_of_main_a(c).volume_size = Some(30)), @"size_gib:20,volume_type:gp2,iops:null,throughput:null");
+    assert_snapshot!(plan(kind, |c, _| { c.lose(""); spec_of_main_a(c).volume_size = Some(30) }), @"size_gib:30,volume_type:gp3,iops:null,throughput:null");
+    assert_snapshot!(plan(kind, |c, _| { c.lose(""); c.snapshots[0].size_gib = 50 }), @"size_gib:50,volume_type:gp3,iops:null,throughput:null");
+}
+
+#[test]
+fn the_members_of_a_master_get_its_zone() {
+    assert_snapshot!(plan(zones, |c, _| c.lose("")), @"z1a z1b z1c z1a z1b z1c");
+    assert_snapshot!(plan(zones, |c, _| c.groups[0].zones = vec!["z1d".into()]), @"z1d z1b z1c z1d z1b z1c");
+    assert_snapshot!(plan(zones, |_, e| e.zones = [("a".into(), "z1b".into())].into()), @"z1b z1a z1c z1b z1a z1c");
+    // The instance group counts more than the member's name.
+    assert_snapshot!(plan(zones, |c, _| { c.lose(""); c.groups[0].zones = vec!["z1c".into()]; c.groups[2].zones = vec!["z1a".into()] }), @"z1c z1b z1a z1c z1b z1a");
+    assert_snapshot!(plan(zones, |c, _| drop(c.groups.pop())), @"z1a z1b z1a z1b ! NoMaster:[events/c,main/c]");
+    assert_snapshot!(plan(zones, |c, _| c.groups[0].desired_capacity = 0), @"z1a z1b z1c z1a z1b z1c ! NoCapacity:a.masters.k8s");
+    assert_snapshot!(plan(zones, |c, _| { c.lose(""); c.groups.clear() }), @"ZoneUnknown");
+}
+
+#[test]
+fn volumes_are_encrypted_unless_something_shows_that_they_were_not() {
+    let key = |plan: &Plan| brief(&main_a(plan).new.as_ref().unwrap().encryption);
+    let old_key = || {
+        Some(Encryption {
+            kms_key_arn: Some("arn:key/old".into()),
+        })
+    };
+    assert_snapshot!(plan(key, |_, _| {}), @"null");
+    assert_snapshot!(plan(key, |c, _| c.volumes[0].encryption = old_key()), @"kms_key_arn:arn:key/old ! EncryptionDiffers:[main/a]");
+    assert_snapshot!(plan(key, |c, _| { c.lose(""); c.state_store.spec = None; c.snapshots[0].encryption = old_key() }), @"kms_key_arn:arn:key/old");
+    assert_snapshot!(plan(key, |c, _| { c.lose(""); c.state_store.spec = None }), @"null");
+    assert_snapshot!(plan(key, |c, _| { c.lose(""); c.state_store.spec = None; c.snapshots.clear() }), @"kms_key_arn:null");
+    assert_snapshot!(plan(key, |c, _| {
+        c.lose("");
+        let spec = spec_of_main_a(c);
+        (spec.encrypted_volume, spec.kms_key_id) = (true, Some("alias/etcd".into()));
+    }), @"kms_key_arn:arn:key/etcd");
+    assert_snapshot!(plan(key, |c, e| {
+        (c.state_store.spec, c.volumes[0].encryption) = (None, old_key());
+        e.kms_key_id = Some("alias/etcd".into());
+    }), @"kms_key_arn:arn:key/etcd");
+}
+
+#[test]
+fn a_plan_takes_over_the_volumes_of_an_unfinished_restore() {
+    let unnamed = || volume("new-a", restore_tags("r-1", "06:30", "a"));
+    let mut named = unnamed();
+    named.tags.insert(NAME.into(), "a.etcd-main.k8s".into());
+    assert_snapshot!(plan(old, |c, _| c.volumes.push(unnamed())), @"main-a ! TakesOver:r-1");
+    assert_snapshot!(plan(old, |c, _| c.volumes.insert(0, named.clone())), @"main-a new-a ! TakesOver:r-1");
+    // The original comes first, also after it was untagged.
+    assert_snapshot!(plan(old, |c, _| { c.volumes[0].tags.retain(|key, _| key == NAME); c.volumes.insert(0, named) }), @"main-a new-a ! TakesOver:r-1");
+    assert_snapshot!(plan(old, |c, _| c.volumes.push(volume("other", member_tags("main", "a")))), @"MemberDuplicated");
+}
+
+#[test]
+fn copies_need_snapshots_of_most_members() {
+    let copied = |plan: &Plan| {
+        plan.new_volumes()
+            .map(|(_, new)| new.copy_of.as_ref().unwrap())
+            .join(" ")
+    };
+    let without = |missing: &[&str], at: Option<&str>| {
+        plan(copied, |c, e| {
+            (*c, e.copy, e.at) = (example::cluster(&["main"]), true, at.map(time));
+            c.snapshots
+                .retain(|snapshot| !missing.contains(&snapshot.id.as_str()));
+            c.snapshots
+                .push(snapshot("snap-later-a", member_tags("main", "a")));
+            c.snapshots.last_mut().unwrap().started = time("06:30");
+        })
+    };
+    assert_snapshot!(without(&[], None), @"snap-later-a snap-main-b snap-main-c ! Copies");
+    assert_snapshot!(without(&[], Some("06:15")), @"snap-main-a snap-main-b snap-main-c ! Copies");
+    assert_snapshot!(without(&["snap-main-c"], None), @"snap-later-a snap-main-b ! Copies ! NoCopy:[main/c]");
+    assert_snapshot!(without(&["snap-main-b", "snap-main-c"], None), @"NoBackup");
+}
+
+#[test]
+fn only_another_minor_version_is_an_upgrade() {
+    let with = |kubernetes: &str, etcd: &str| {
+        plan(old, |c, _| {
+            let spec = c.state_store.spec.as_mut().unwrap();
+            (spec.kubernetes_version, spec.etcd_clusters[0].version) =
+                (Some(kubernetes.into()), Some(etcd.into()));
+        })
+    };
+    assert_snapshot!(with("1.34.9", "3.6.9"), @"main-a");
+    assert_snapshot!(with("v1.35.0", "3.6.5"), @"main-a ! BeforeUpgrade:kubernetes:from:1.34.3,to:1.35.0,etcd:null");
+    assert_snapshot!(with("1.34.3", "3.7.0"), @"main-a ! BeforeUpgrade:kubernetes:null,etcd:from:3.6.5,to:3.7.0");
+}
+
+#[test]
+fn an_unsafe_state_store_prevents_a_plan() {
+    let without = |folder: usize, file| {
+        plan(old, |c, _| {
+            assert!(c.state_store.folders[folder].files.remove(file))
+        })
+    };
+    assert_snapshot!(without(0, CREATED), @"StateStoreUnsafe");
+    assert_snapshot!(without(1, CREATED), @"StateStoreUnsafe");
+    assert_snapshot!(without(0, SPEC), @"main-a ! Folder:fault:SpecMissing");
+    assert_snapshot!(plan(old, |c, _| c.state_store.folders[0].files.extend(["control/1/_command.json".into()])), @"StateStoreUnsafe");
+    assert_snapshot!(plan(old, |c, _| c.state_store.found_in.clear()), @"StateStoreUnsafe");
+    assert_snapshot!(plan(old, |c, _| c.state_store.missing_private_keys = c.state_store.found_in.first().cloned()), @"StateStoreUnsafe");
+    let unread = plan(old, |c, _| {
+        c.state_store.failure = Some(AwsError::transient("s3:ListBucket", "down"))
+    });
+    assert!(unread.starts_with("main-a ! StateStoreUnread"), "{unread}");
+}
