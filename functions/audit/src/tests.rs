@@ -1,23 +1,28 @@
 //! Each test starts from a healthy cluster, breaks one thing and compares the findings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
-use etcd_backup_core::backup::{Facts, Verdict};
+use etcd_backup_backups::records::Remembered;
+use etcd_backup_core::backup::{Backup, Facts, Source, Verdict};
 use etcd_backup_core::cluster::{
     Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
-use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::ids::BackupId;
-use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore_event::{Action, Event as RestoreEvent};
-use etcd_backup_core::restore_record::{Purpose, Record, Restore, Stage};
-use etcd_backup_core::settings::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
-use etcd_backup_core::state_store::{CREATED, Folder, SPEC};
+use etcd_backup_core::command::Commands;
+use etcd_backup_core::event::{Action, Event as RestoreEvent};
+use etcd_backup_core::folder::{CREATED, Folder, SPEC};
+use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::plan::Plan;
+use etcd_backup_core::problem::{Obstacle, Problem};
+use etcd_backup_core::record::Check;
+use etcd_backup_core::restore::{Restore, Stage};
+use etcd_backup_core::settings::{HOURLY_SCHEDULE_NAME, S3Folder, SCHEDULE_NAME};
 use etcd_backup_core::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
+use etcd_backup_core::warning::Doubtful;
 use insta::assert_snapshot;
 use jiff::SignedDuration;
 use serde_json::json;
@@ -28,6 +33,7 @@ use super::*;
 type Change = fn(&mut Account);
 
 const NOW: &str = "22T07:30";
+static COMMANDS: LazyLock<Commands> = LazyLock::new(|| Commands::new("eu-west-2".to_owned()));
 
 /// A time in November 2026, written `22T06:00`.
 fn time(text: &str) -> Timestamp {
@@ -87,7 +93,10 @@ fn healthy(members: &str) -> Account {
             data_at: snapshot.started,
             ..Facts::default()
         };
-        (snapshot.id.as_str().into(), Verdict::Good(facts))
+        (
+            BackupId::Snapshot(snapshot.id.clone()),
+            Verdict::Good(facts),
+        )
     });
     let known: BTreeMap<BackupId, Verdict> = known.collect();
     let mut account = Account {
@@ -99,17 +108,23 @@ fn healthy(members: &str) -> Account {
         volumes,
         ..Account::default()
     };
-    account.table.backups.insert("k8s".into(), known);
-    let stages = [(Stage::Reading, "22T07:00"), (Stage::Planned, "22T07:01")];
-    add_record(&mut account, Purpose::Check, &stages);
+    records(&mut account).verdicts = known;
+    records(&mut account).checks.add(Check {
+        began_at: time("22T07:00"),
+        outcome: Ok(plan("22T07:00")),
+    });
     account
+}
+
+fn records(account: &mut Account) -> &mut Remembered {
+    account.records.entry("k8s".into()).or_default()
 }
 
 /// What was found in the latest snapshot of a member of `main`.
 fn facts<'a>(account: &'a mut Account, member: &str) -> &'a mut Facts {
-    let known = account.table.backups.get_mut(&"k8s".into()).unwrap();
+    let known = &mut records(account).verdicts;
     let id = format!("snap-main-{member}-22-06-30");
-    match known.get_mut(&id.as_str().into()) {
+    match known.get_mut(&BackupId::Snapshot(id.into())) {
         Some(Verdict::Good(facts)) => facts,
         other => panic!("{other:?}"),
     }
@@ -179,41 +194,40 @@ fn snapshot(volume: &Volume, schedule: &str, started: Timestamp) -> Snapshot {
     }
 }
 
-/// Adds a record with these stages.
-fn add_record<'a>(
-    account: &'a mut Account,
-    purpose: Purpose,
-    stages: &[(Stage, &str)],
-) -> &'a mut Restore {
-    let mut restore = Restore::new(
-        RestoreEvent::new(Action::Restore, &"k8s".into()),
-        time(stages[0].1),
-    );
-    restore.id = "r-1".into();
-    for (stage, at) in stages {
-        restore.begin(*stage, time(at));
+/// A plan of this time, with a backup of the same time.
+fn plan(at: &str) -> Plan {
+    Plan {
+        id: "r-1".into(),
+        event: RestoreEvent::new(Action::Plan, &"k8s".into()),
+        began_at: time(at),
+        made_at: time(at),
+        backup: Backup {
+            id: BackupId::Snapshot("snap-1".into()),
+            at: time(at),
+            source: Source::Volume("vol-main-a".into()),
+            is_pending: false,
+        },
+        data: None,
+        members: BTreeMap::new(),
+        masters: BTreeSet::new(),
+        remains: None,
+        warnings: Vec::new(),
     }
-    let mut record = Record::new("k8s".into(), purpose);
-    record.add(restore, Timestamp::UNIX_EPOCH);
-    account.table.records.push(record);
-    account
-        .table
-        .records
-        .last_mut()
-        .unwrap()
-        .restores
-        .last_mut()
-        .unwrap()
 }
 
+/// Adds a restore with these stages.
 fn restored(account: &mut Account, stages: &[(Stage, &str)]) {
-    add_record(account, Purpose::Restores, stages);
+    let mut restore = Restore::new(plan(stages[0].1), time(stages[0].1));
+    for (stage, at) in stages {
+        restore.begin_stage(*stage, time(at));
+    }
+    records(account).restores.add(restore);
 }
 
 fn audit(account: &Account, now: &str) -> Audit {
     let table = |name: &str| (name == "RESTORES_TABLE").then(|| "restores".to_owned());
     let settings = Settings::read(&table).unwrap();
-    let context = Context::new(&settings, "eu-west-2", time(now), account);
+    let context = Context::new(&settings, &COMMANDS, time(now), account);
     let findings = checks::findings(&context);
     Audit::new(&context, findings)
 }
@@ -495,19 +509,18 @@ fn another_policy_is_enough_if_there_are_volumes() {
 }
 
 /// The latest check of the cluster.
-fn check(account: &mut Account) -> &mut Restore {
-    let restore = account.table.records[0].restores.last_mut();
-    restore.unwrap()
+fn check(account: &mut Account) -> &mut Check {
+    records(account).checks.entries.last_mut().unwrap()
 }
 
-fn not_restorable(account: &mut Account, kind: ErrorKind) {
-    check(account).problem = Some(Error::new(kind, "k8s has no good backup."));
+fn has_no_backup(account: &mut Account) {
+    check(account).outcome = Err(Problem::NoBackup(Box::default()));
 }
 
 #[test]
 fn clusters_that_could_not_be_restored() {
-    let severity = |kind: ErrorKind| {
-        let audit = audit_after(|account| not_restorable(account, kind));
+    let severity = |problem: Problem| {
+        let audit = audit_after(|account| check(account).outcome = Err(problem));
         let kinds: Vec<&str> = audit
             .findings
             .iter()
@@ -515,35 +528,39 @@ fn clusters_that_could_not_be_restored() {
             .collect();
         format!("{} {}", audit.worst, kinds.join(", "))
     };
-    assert_snapshot!(severity(ErrorKind::NoBackup), @"critical not_restorable");
-    assert_snapshot!(severity(ErrorKind::BackupDoubtful), @"critical not_restorable");
-    assert_snapshot!(severity(ErrorKind::MasterNotReplaceable), @"warning not_restorable");
+    let doubtful = Doubtful {
+        backup: plan(NOW).backup,
+        earlier: None,
+    };
+    assert_snapshot!(severity(Problem::NoBackup(Box::default())), @"critical not_restorable");
+    assert_snapshot!(severity(Problem::Doubtful(doubtful.into())), @"critical not_restorable");
+    assert_snapshot!(severity(Problem::Masters([Obstacle::NoGroup].into_iter().collect())), @"warning not_restorable");
     // There is a finding about the cause.
-    assert_snapshot!(severity(ErrorKind::MemberDuplicated), @"ok ");
+    assert_snapshot!(severity(Problem::Duplicates(Default::default())), @"ok ");
 
     // A new cluster has no backup yet.
     assert_snapshot!(found(|account| {
-        not_restorable(account, ErrorKind::NoBackup);
+        has_no_backup(account);
         account.snapshots.clear();
         account.volumes.iter_mut().for_each(|volume| volume.created = time("22T06:30"));
     }), @"");
     // Somebody has solved the problem since, and made a plan.
     assert_snapshot!(found(|account| {
-        not_restorable(account, ErrorKind::NoBackup);
-        add_record(account, Purpose::Plan, &[(Stage::Planned, "22T07:10")]);
+        has_no_backup(account);
+        records(account).plans.add(plan("22T07:10"));
     }), @"");
 
-    let last_check = |at: &str| found(|account| check(account).started_at = time(at));
+    let last_check = |at: &str| found(|account| check(account).began_at = time(at));
     assert_snapshot!(last_check("20T07:30"), @"");
     assert_snapshot!(last_check("20T07:29"), @"not_restorable");
-    assert_snapshot!(found(|account| account.table.records.clear()), @"not_restorable");
+    assert_snapshot!(found(|account| records(account).checks.entries.clear()), @"not_restorable");
 }
 
 #[test]
 fn problems_of_the_running_etcd() {
     assert_snapshot!(found(|account| {
         for member in ["a", "b", "c"] {
-            facts(account, member).warnings = vec!["The volume is full.".to_owned()];
+            facts(account, member).is_volume_full = true;
         }
     }), @"etcd_warning");
     let data_at = |at: &str| found(|account| facts(account, "b").data_at = time(at));
@@ -599,8 +616,8 @@ fn blank_volumes_took_the_place_of_those_with_the_data() {
             snapshot.id = format!("snap-new-{member}").into();
             snapshot.volume_id = format!("vol-main-{member}-new").into();
             snapshot.started = time("22T07:20");
-            let known = account.table.backups.entry("k8s".into()).or_default();
-            known.insert(snapshot.id.as_str().into(), verdict.clone());
+            let known = &mut records(account).verdicts;
+            known.insert(BackupId::Snapshot(snapshot.id.clone()), verdict.clone());
             account.snapshots.push(snapshot);
         }
     };
@@ -616,18 +633,15 @@ fn blank_volumes_took_the_place_of_those_with_the_data() {
 fn with_files(lost: &str, files: &[&str]) -> Vec<Finding> {
     let account = healthy("a,b,c");
     let settings = Settings::read(&|_| None).unwrap();
-    let mut context = Context::new(&settings, "eu-west-2", time(NOW), &account);
+    let mut context = Context::new(&settings, &COMMANDS, time(NOW), &account);
     let cluster = context.clusters.get_mut(&"k8s".into()).unwrap();
     for member in lost.split(',') {
         cluster.etcd.volumes.remove(&MemberKey::new("main", member));
     }
-    cluster.folders.push(Folder {
-        created: None,
+    cluster.state_store.folders.push(Folder {
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),
-        bucket: "store".to_owned(),
-        path: "k8s/backups/etcd/main".to_owned(),
-        region: "eu-west-2".to_owned(),
+        location: S3Folder::parse("s3://store/k8s/backups/etcd/main").unwrap(),
         files: files.iter().map(|file| (*file).to_owned()).collect(),
         expirations: BTreeMap::new(),
     });
@@ -643,7 +657,7 @@ fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
         assert_eq!(
             findings[1].next_step,
             "First solve state_store_unsafe of k8s, because anything else could empty etcd. Then ask again:\n\
-             invoke audit '{\"clusters\":[\"k8s\"]}'"
+             etcd-backup audit k8s --region eu-west-2"
         );
     }
 }
@@ -727,7 +741,7 @@ fn advice_on_lost_volumes() {
     Then replace the master that had the lost volume. If there are several, wait until a new one is Ready before you terminate the next:
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
     If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @r#"
     CRITICAL volume_missing: main/b of k8s has no volume.
@@ -740,7 +754,7 @@ fn advice_on_lost_volumes() {
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-d
     If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @r#"
     CRITICAL volume_missing: events/c of k8s has no volume.
@@ -749,21 +763,21 @@ fn advice_on_lost_volumes() {
 
     What to do:
     1. Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| lose(account, &["vol-main"])), @r#"
     CRITICAL volume_missing: The etcd cluster main of k8s has no volumes.
 
     What to do:
     1. Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol"])), @r#"
     CRITICAL volume_missing: k8s has no etcd volumes any more. It has 120 backups, the latest from 2026-11-22 06:30 UTC.
 
     What to do:
     1. Restore the cluster, unless it was deleted on purpose (then this finding ends 4 days after the last snapshot). Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| volume_of(account, "vol-main-b").state = VolumeState::Error), @r#"
     CRITICAL volume_missing: vol-main-b, the volume of main/b of k8s, has failed.
@@ -776,7 +790,7 @@ fn advice_on_lost_volumes() {
     Then replace the master that had the lost volume. If there are several, wait until a new one is Ready before you terminate the next:
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
     If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         volume_of(account, "vol-main-b").attachment.as_mut().unwrap().delete_on_termination = true;
@@ -857,7 +871,7 @@ fn advice_on_backups() {
 
     What to do:
     1. Take snapshots of k8s now:
-    invoke restore '{"cluster":"k8s","action":"backup"}'
+    etcd-backup backup k8s --region eu-west-2
     Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:
     aws dlm get-lifecycle-policy --region eu-west-2 --policy-id policy-1
     "#);
@@ -867,19 +881,21 @@ fn advice_on_backups() {
     What to do:
     1. Look in CloudTrail for DeleteSnapshot calls of other people, and for errors of DLM's CreateSnapshot calls. The policy is policy-1.
     "#);
-    assert_snapshot!(text("a", |account| not_restorable(account, ErrorKind::NoBackup)), @r#"
+    assert_snapshot!(text("a", has_no_backup), @r#"
     CRITICAL not_restorable: k8s can't be restored: k8s has no good backup.
+    Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a volume of the etcd cluster main will do. Copy it to this Region and account, and set the shell variable SNAPSHOT to its id. Then tag it, and plan its restore:
+    aws ec2 create-tags --region eu-west-2 --resources $SNAPSHOT --tags 'Key=KubernetesCluster,Value=k8s' && etcd-backup restore k8s --backup $SNAPSHOT --dry-run --region eu-west-2
 
     What to do:
     1. Solve this, and check it again:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
-    assert_snapshot!(text("a", |account| account.table.records.clear()), @r#"
+    assert_snapshot!(text("a", |account| records(account).checks.entries.clear()), @r#"
     WARNING not_restorable: Nobody has checked for two days whether k8s could be restored. The function restore does this once a day.
 
     What to do:
     1. Check it now. If that fails, the answer says why:
-    invoke restore '{"cluster":"k8s","action":"plan"}'
+    etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| facts(account, "b").data_at = time("20T06:00")), @"
     WARNING etcd_warning: main/b of k8s is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-20 06:00 UTC.
@@ -905,7 +921,7 @@ fn advice_on_policies_and_restores() {
 
     What to do:
     1. Create or enable the DLM policy:
-    invoke converge '{"action":"apply"}'
+    etcd-backup converge --yes --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| {
         account.policies.ours[0].state = "ERROR".to_owned();
@@ -915,7 +931,7 @@ fn advice_on_policies_and_restores() {
 
     What to do:
     1. Create or enable the DLM policy:
-    invoke converge '{"action":"apply"}'
+    etcd-backup converge --yes --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| {
         account.policies.ours[0].tags.clear();
@@ -927,28 +943,30 @@ fn advice_on_policies_and_restores() {
 
     What to do:
     1. See what converge would change:
-    invoke converge '{"action":"plan"}'
+    etcd-backup converge --region eu-west-2
     Then let it manage the policy. If Terraform manages it, first remove it from Terraform's state:
-    invoke converge '{"action":"apply"}'
+    etcd-backup converge --yes --region eu-west-2
     2. If nobody needs policy-2, delete it. Its snapshots stay:
     aws dlm delete-lifecycle-policy --region eu-west-2 --policy-id policy-2
     "#);
     assert_snapshot!(text("a", |account| {
-        let restore = add_record(account, Purpose::Restores, &[(Stage::ReplacingMasters, "22T06:50")]);
-        restore.problem = Some(Error::new(ErrorKind::AwsError, "No master came for main/a."));
+        restored(account, &[(Stage::ReplacingMasters, "22T06:50")]);
+        records(account).restores.entries[0].problem = Some(Problem::VolumesFailed([MemberKey::new("main", "a")].into()));
     }), @r#"
-    CRITICAL restore_unfinished: The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished. No master came for main/a.
+    CRITICAL restore_unfinished: The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished. The new volumes of main/a or their snapshots have failed or no longer exist. Usually, the KMS key may not be used. Check the key's policy and the stack's parameter KmsKeyArns. The next attempt creates new volumes.
+    If the KMS key of the old volumes is gone, or if your organization forbids unencrypted volumes, name a key:
+    etcd-backup restore k8s --kms-key alias/aws/ebs --dry-run --region eu-west-2
 
     What to do:
     1. See how to finish the restore. Until then, nobody may run kops update cluster, kops reconcile cluster or terraform apply:
-    invoke restore '{"cluster":"k8s","action":"status"}'
+    etcd-backup status k8s --region eu-west-2
     "#);
 }
 
 #[test]
 fn the_text_names_what_is_no_finding() {
     let mut account = healthy("a");
-    account.table.unreadable.push("x".into());
+    account.records.entry("x".into()).or_default().is_incomplete = true;
     let old = Volume {
         id: "vol-old".into(),
         ..volume("main", "a", "a")
@@ -974,7 +992,8 @@ fn the_text_names_what_is_no_finding() {
     assert_snapshot!(alert.plain_text(), @"
     OK: no findings in eu-west-2, account 123456789012, audited at 2026-11-22 07:30 UTC
 
-    k8s: 2 volumes, 44 backups, the latest from 2026-11-22 06:30 UTC
+    k8s: can be restored, which would lose the last 60 minutes. No drill yet
+      2 volumes, 44 backups, the latest from 2026-11-22 06:30 UTC, the oldest from 2026-11-01 06:00 UTC
     A record of x can't be read, so findings may ignore its restores.
     DLM will never delete 3 snapshots (60 GiB), because their volumes or schedules no longer exist or were replaced.
     ");
@@ -1000,11 +1019,11 @@ fn the_calendar() {
     let mut account = healthy("a,b,c");
     remove_since(&mut account, "vol-main-b", "22T06:00");
     lose(&mut account, &["vol-events-c"]);
-    let known = account.table.backups.get_mut(&"k8s".into()).unwrap();
+    let known = &mut records(&mut account).verdicts;
     for member in ["a", "b", "c"] {
         let verdict = Verdict::Damaged("It is blank.".to_owned());
         known.insert(
-            format!("snap-main-{member}-20-06-00").as_str().into(),
+            BackupId::Snapshot(format!("snap-main-{member}-20-06-00").into()),
             verdict,
         );
         let verdict = Verdict::Good(Facts {
@@ -1012,12 +1031,12 @@ fn the_calendar() {
             ..Facts::default()
         });
         known.insert(
-            format!("snap-main-{member}-19-06-00").as_str().into(),
+            BackupId::Snapshot(format!("snap-main-{member}-19-06-00").into()),
             verdict,
         );
     }
     let settings = Settings::read(&|_| None).unwrap();
-    let context = Context::new(&settings, "eu-west-2", time(NOW), &account);
+    let context = Context::new(&settings, &COMMANDS, time(NOW), &account);
     let findings = checks::findings(&context);
     let html = calendar::html(&context, &findings, false);
     let rows = html.split("</style>").nth(1).unwrap();
@@ -1032,19 +1051,19 @@ fn the_calendar() {
         .lines()
         .map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
     assert_snapshot!(lines.collect::<Vec<_>>().join("\n"), @"
-    critical Backup of 2026-11-22 06:00 UTC, audited at 2026-11-22 07:30 UTC.
+    critical Audited at 2026-11-22 07:30 UTC.
     hourly Nov 22 Nov 21 Nov 20 Nov 19 Nov 18 Nov 17 Nov 16 Nov 15 Nov 14 Nov 13 Nov 12 Nov 11 Nov 10 Nov 9
-    k8s critical 115 backups, the latest from 2026-11-22 06:30 UTC
-    events/a 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    events/b 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    events/c volume missing 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    k8s critical can be restored, which would lose the last 60 minutes. No drill yet. 115 backups, the latest from 2026-11-22 06:30 UTC
     main/a 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/b snapshot missing 24/24 · ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/c 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    events/a 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    events/b 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    events/c volume missing 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     ✓✓ good backup ✓ snapshot … snapshot in progress ✗ damaged backup · no snapshot
     critical events/c of k8s has no volume.
     critical main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
-    To see what to do: invoke audit '{}'
+    To see what to do: etcd-backup audit --region eu-west-2
     ");
 }
 
@@ -1073,7 +1092,7 @@ fn sample_events_are_accepted() {
 #[test]
 fn wrong_events_are_refused() {
     let error = |event: Value| read(&event).unwrap_err().to_string();
-    assert_snapshot!(error(json!({"cluster": "k8s"})), @"cluster: unknown field `cluster`, expected one of `now`, `clusters`, `widgetContext`");
+    assert_snapshot!(error(json!({"cluster": "k8s"})), @"cluster: unknown field `cluster`, expected one of `now`, `clusters`, `alert`, `widgetContext`");
 }
 
 fn invocation(event: Value) -> Invocation {
@@ -1082,7 +1101,7 @@ fn invocation(event: Value) -> Invocation {
         now: time(NOW),
         deadline: Timestamp::MAX,
         partition: "aws".to_owned(),
-        region: "eu-west-2".to_owned(),
+        commands: COMMANDS.clone(),
         account: "123456789012".to_owned(),
     }
 }

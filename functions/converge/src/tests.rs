@@ -5,6 +5,7 @@ use aws_sdk_dlm::types::{
 };
 use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy};
 use etcd_backup_aws::iam::Role;
+use etcd_backup_core::command::Commands;
 use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -22,7 +23,6 @@ fn desired(actual: &Actual) -> Desired {
 
 fn nothing() -> Actual {
     Actual {
-        region: "eu-west-2".to_owned(),
         role: None,
         attached_policies: vec![],
         iam_policy: None,
@@ -36,7 +36,6 @@ fn converged() -> Actual {
     let desired = desired(&nothing());
     let created = Timestamp::UNIX_EPOCH;
     Actual {
-        region: "eu-west-2".to_owned(),
         role: Some(Role {
             arn: desired.role_arn.clone(),
             trust: desired.trust,
@@ -77,7 +76,17 @@ fn plan_with(settings: &Settings, actual: &Actual) -> String {
     let desired = Desired::new(settings, "aws", "123456789012", actual);
     let changes = differences::changes(settings, actual, &desired);
     let situation = situation(actual, &changes);
-    Answer::new(Action::Plan, situation, actual, desired, None, changes).text
+    let commands = Commands::new("eu-west-2".to_owned());
+    Answer::new(
+        Action::Plan,
+        situation,
+        actual,
+        desired,
+        None,
+        changes,
+        &commands,
+    )
+    .text
 }
 
 fn plan_for_policy(change: impl FnOnce(&mut Policy)) -> String {
@@ -442,7 +451,7 @@ fn without_consent_the_plan_says_how_to_go_on() {
         tag managed-by: (none) → etcd-backup
 
     Nothing has been changed, because some resources existed before converge. If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it corrects these resources every hour, and only DLM can use the role:
-    invoke converge '{"action":"apply"}'
+    etcd-backup converge --yes --region eu-west-2
     "#);
     insta::assert_snapshot!(plan(|actual| {
         actual.dlm_policies.clear();
@@ -452,7 +461,7 @@ fn without_consent_the_plan_says_how_to_go_on() {
       create dlm-policy "etcd data lifecycle policy"
 
     Warning: There is another DLM policy for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right description, and see what would change:
-    aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && invoke converge '{"action":"plan"}'
+    aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && etcd-backup converge --region eu-west-2
     "#);
 }
 

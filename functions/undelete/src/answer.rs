@@ -236,7 +236,7 @@ mod tests {
             (key.into_bytes(), value.to_string().into_bytes())
         });
         let found = Objects {
-            id: "snap-0".into(),
+            id: "snap-0".parse().unwrap(),
             at: Timestamp::UNIX_EPOCH,
             revision: 7,
             values: values.collect(),

@@ -339,7 +339,7 @@ mod tests {
             format!(
                 "{}\n({effect}) {}",
                 problem.message(),
-                problem.next_step(&Commands::default())
+                problem.next_step(&Commands::new("eu-west-2".to_owned()))
             )
         });
         texts.collect::<Vec<_>>().join("\n\n")
@@ -425,7 +425,7 @@ mod tests {
           sleep 60 &&
           aws s3 ls "$E"/control/etcd-cluster-created
         Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:
-        invoke audit '{}'
+        etcd-backup audit --region eu-west-2
         etcd-manager makes backups again after all masters have been replaced, one at a time or by a restore.
         "#);
     }
