@@ -5,7 +5,7 @@ import re
 from datetime import datetime
 from typing import Any
 
-from bash import run_bash, runbook_functions
+from bash import run_bash
 from emulated_aws.aws import EmulatedAws
 from emulated_aws.call import Call
 from emulated_aws.masters import found_by_masters
@@ -95,19 +95,14 @@ def run_commands(aws: Any, message: str, beginning: str = "aws ") -> str:
     commands = re.findall(f"^(?:{beginning}).*", message, re.MULTILINE)
     assert commands, message
     commands = [f"{{ {line}\n}} 2>&1 || [[ $? = [13] ]]" if line.startswith("etcd-backup ") else line for line in commands]
-    old = runbook_functions("") if any(line.startswith("invoke ") for line in commands) else ""
-    printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', old, *commands]))
-    assert not re.search("^InvalidEvent: ", printed, re.MULTILINE), printed
+    printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', *commands]))
     return printed
 
 
 def invoke_offered(aws: Any, message: str) -> Any:
     """Pastes the first line of a message that begins with `etcd-backup`, with `-o json`. Returns the answer."""
-    command = re.search(r"^(invoke .*|etcd-backup [a-z]+ (.* )?--region .*)", message, re.MULTILINE)[0]
-    if command.startswith("invoke "):
-        answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, f"{runbook_functions('')}jq() {{ cat; }}\n{command}"))
-    else:
-        answer = json.loads(run_bash(aws, f"{command} -o json || [[ $? = [13] ]]"))
+    command = re.search("^etcd-backup [a-z]+ (.* )?--region .*", message, re.MULTILINE)[0]
+    answer = json.loads(run_bash(aws, f"{command} -o json || [[ $? = [13] ]]"))
     assert "errorType" not in answer, answer
     return answer
 

@@ -76,7 +76,7 @@ class Call:
 
     @property
     def is_write(self) -> bool:
-        return not self.operation.startswith(("Describe", "Get", "Invoke", "List", "Query", "Scan"))
+        return not self.operation.startswith(("Describe", "Get", "Head", "Invoke", "List", "Query", "Scan"))
 
     @property
     def name(self) -> str:
