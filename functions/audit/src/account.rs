@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use etcd_backup_aws::dlm::{self, Policies, Policy};
-use etcd_backup_aws::{Aws, ec2, sns};
+use etcd_backup_aws::{Aws, ec2, masters, sns};
 use etcd_backup_backups::records::{Records, Remembered};
 use etcd_backup_core::cluster::{Snapshot, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::command::{Command, Commands};
@@ -32,6 +32,8 @@ pub struct Account {
     pub volumes: Vec<Volume>,
     /// The snapshots of etcd volumes, and all other snapshots that DLM took.
     pub snapshots: Vec<Snapshot>,
+    /// The clusters that have autoscaling groups of masters. Nothing else may be left of a lost one.
+    pub with_masters: BTreeSet<ClusterName>,
     /// The records of restores and checks, and what is known about backups.
     pub records: BTreeMap<ClusterName, Remembered>,
 }
@@ -43,10 +45,11 @@ impl Account {
         let volumes = ec2::has_tag_key(targets.chain([&etcd, REPLACED_BY]));
         // A snapshot may have lost its etcd tag, but nobody can remove the tags of DLM.
         let snapshots = ec2::has_tag_key([&etcd, DLM_POLICY]);
-        let (policies, volumes, snapshots, records) = tokio::join!(
+        let (policies, volumes, snapshots, with_masters, records) = tokio::join!(
             dlm::policies(aws),
             ec2::volumes(aws, volumes),
             ec2::snapshots(aws, snapshots, Some(ec2::PAGE_SIZE)),
+            masters::clusters(aws),
             Records::new(aws, settings).all(),
         );
         Ok(Self {
@@ -55,6 +58,7 @@ impl Account {
             policies: policies.unwrap_or_default(),
             volumes: volumes?,
             snapshots: snapshots?,
+            with_masters: with_masters?,
             records: records?,
         })
     }
@@ -68,6 +72,8 @@ impl Account {
         };
         self.volumes.retain(|volume| is_wanted(&volume.tags));
         self.snapshots.retain(|snapshot| is_wanted(&snapshot.tags));
+        self.with_masters
+            .retain(|cluster| clusters.contains(cluster));
         self.records.retain(|cluster, _| clusters.contains(cluster));
     }
 
@@ -159,14 +165,13 @@ impl<'a> Context<'a> {
     ) -> Self {
         let is_past = |snapshot: &&Snapshot| snapshot.started <= now;
         let snapshots = account.snapshots.iter().filter(is_past);
-        let (off, clusters): (BTreeMap<_, _>, _) = clusters(&account.volumes, snapshots)
+        let mut found = clusters(&account.volumes, snapshots);
+        for name in &account.with_masters {
+            found.entry(name.clone()).or_default();
+        }
+        let (off, clusters): (BTreeMap<_, _>, _) = found
             .into_iter()
-            .map(|(name, etcd)| {
-                (
-                    name.clone(),
-                    ClusterBackups::new(name.clone(), etcd, account.records.get(&name), now),
-                )
-            })
+            .map(|(name, etcd)| (name.clone(), ClusterBackups::new(name, etcd, account, now)))
             .partition(|(_, cluster)| cluster.is_off());
 
         let mut unchecked = Vec::new();

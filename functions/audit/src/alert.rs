@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::schedule::utc;
+use etcd_backup_core::text::duration;
+use jiff::Timestamp;
 
 use crate::account::OrphanedSnapshots;
-use crate::{Audit, ClusterSummary};
+use crate::{Audit, ClusterSummary, LastDrill};
 
 /// How many clusters and findings the text lists.
 const CLUSTERS_MAX: usize = 100;
@@ -19,7 +21,14 @@ pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
     let mut text = format!("{subject}, audited at {}\n", utc(audit.audited_at));
     for cluster in audit.clusters.iter().take(CLUSTERS_MAX) {
         let (name, volumes) = (&cluster.cluster, cluster.volumes);
-        text += &format!("\n{name}: {volumes} volumes, {}", backups(cluster));
+        let verdict = verdict(cluster, audit.audited_at);
+        let oldest = cluster.oldest_backup.filter(|_| cluster.backups > 1);
+        let oldest = oldest.map(|at| format!(", the oldest from {}", utc(at)));
+        text += &format!(
+            "\n{name}: {verdict}\n  {volumes} volumes, {}{}",
+            backups(cluster),
+            oldest.unwrap_or_default()
+        );
     }
     text += &more(audit.clusters.len(), CLUSTERS_MAX, "clusters");
     for unchecked in &audit.unchecked {
@@ -74,6 +83,29 @@ fn summary(audit: &Audit) -> String {
         (_, count) => format!(" for {count} clusters"),
     };
     format!("{}: {what}{for_clusters}", audit.worst.to_uppercase())
+}
+
+/// What people want to know first: whether a cluster can be restored, how much would be lost, and when the last drill was.
+pub fn verdict(summary: &ClusterSummary, now: Timestamp) -> String {
+    let age = |time| duration(now.duration_since(time));
+    let lost = summary
+        .latest_backup
+        .map(|at| format!(", which would lose the last {}", age(at)));
+    let restorable = match summary.restorable {
+        Some(true) => format!("can be restored{}", lost.unwrap_or_default()),
+        Some(false) => "can't be restored".to_owned(),
+        None => "no recent check shows whether it can be restored".to_owned(),
+    };
+    match &summary.last_drill {
+        Some(LastDrill {
+            at,
+            seconds: Some(_),
+        }) => format!("{restorable}. The last drill passed {} ago", age(*at)),
+        Some(LastDrill { at, seconds: None }) => {
+            format!("{restorable}. The last drill failed {} ago", age(*at))
+        }
+        None => format!("{restorable}. No drill yet"),
+    }
 }
 
 /// `13 backups, the latest from 2026-11-22 06:04 UTC`

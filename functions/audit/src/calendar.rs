@@ -5,19 +5,21 @@
 //! Source: CloudWatch user guide, "Details about custom widgets in CloudWatch".
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
-use etcd_backup_core::backup::{Backup, Verdict};
+use etcd_backup_core::backup::{Backup, Source, Verdict};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::schedule::{SnapshotSchedule, utc};
 use etcd_backup_core::settings::HOURLY_SCHEDULE_NAME;
+use etcd_backup_core::text::count;
 use itertools::Itertools;
 use jiff::Timestamp;
 use maud::{Markup, PreEscaped, html};
 
 use crate::ClusterSummary;
 use crate::account::{Context, runs_with_snapshot};
-use crate::alert::backups;
+use crate::alert::{backups, verdict};
 use crate::cluster::ClusterBackups;
 use crate::finding::Finding;
 
@@ -72,7 +74,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
         // The second class disables the console's own table styles.
         div.etcdb.cwdb-no-default-styles.dark[is_dark] {
             style { (PreEscaped(include_str!("calendar.css"))) }
-            p { (badge(findings.first())) " Backup of " (utc(context.due_run)) ", audited at " (utc(context.now)) "." }
+            p { (badge(findings.first())) " Audited at " (utc(context.now)) "." }
             div.wide {
                 table {
                     thead {
@@ -107,21 +109,50 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
     .into_string()
 }
 
+/// Shows whether kops has made backups between two runs.
+fn kops_cell(backups: &[Backup], period: Range<Timestamp>) -> Markup {
+    let made = backups
+        .iter()
+        .filter(|backup| period.contains(&backup.at))
+        .count();
+    let (class, sign, _) = if made > 0 { SNAPSHOT } else { NONE };
+    html! { td class=(class) title={ (count(made, "backup")) " by kops" } { (sign) } }
+}
+
 fn cluster_rows(
     context: &Context,
     cluster: &ClusterBackups,
     findings: &[&Finding],
     runs: &[Timestamp],
 ) -> Markup {
+    let summary = ClusterSummary::new(cluster, context.now);
+    let etcd_clusters = cluster
+        .etcd_clusters()
+        .into_iter()
+        .sorted_by_key(|name| !name.is_main());
+    let members = etcd_clusters
+        .filter_map(|name| cluster.etcd.members.get(&name))
+        .flatten();
+    let mut of_kops = cluster.backups();
+    of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
         tbody {
             tr.cluster {
                 th colspan=(runs.len() + 3) {
                     b { (cluster.name) } " " (badge(findings.first().copied())) " "
-                    span.soft { (backups(&ClusterSummary::new(cluster))) }
+                    (verdict(&summary, context.now)) ". "
+                    span.soft { (backups(&summary)) }
                 }
             }
-            @for key in cluster.etcd.etcd_clusters().iter().filter_map(|name| cluster.etcd.members.get(name)).flatten() {
+            @if !of_kops.is_empty() {
+                tr {
+                    th { "by kops" }
+                    td.note {}
+                    @if hourly(context).is_some() { td {} }
+                    @for run in runs { (kops_cell(&of_kops, *run..*run + context.daily.interval())) }
+                }
+            }
+            @for key in members {
                 tr {
                     th { (key) }
                     td.note { (note(key, findings)) }

@@ -12,6 +12,7 @@ use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::folder::Risk;
 use etcd_backup_core::record::Record;
+use etcd_backup_core::problem::Problem;
 use etcd_backup_core::restore::Restore;
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
@@ -22,11 +23,9 @@ use itertools::Itertools;
 use jiff::SignedDuration;
 
 use crate::account::Context;
-use crate::cluster::ClusterBackups;
+use crate::cluster::{CHECKED_WITHIN, ClusterBackups};
 use crate::finding::{Finding, Kind, Severity};
 
-/// Each cluster is checked once a day.
-const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 /// A member's data may be older than that of the others by this time.
 const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
 
@@ -49,11 +48,21 @@ pub fn findings(context: &Context) -> Vec<Finding> {
     findings.extend(snapshots::snapshot_tag_wrong(context));
     for cluster in context.clusters.values() {
         findings.extend(volumes::volume_missing(context, cluster));
+        findings.extend(drill_failed(context, cluster));
         if cluster.etcd.volumes.is_empty() {
+            if cluster.has_masters && cluster.is_restorable(context.now) == Some(false) {
+                findings.extend(not_restorable(context, cluster));
+            }
             continue;
         }
         findings.extend(volumes::volume_duplicated(context, cluster));
-        findings.extend(snapshots::snapshot_missing(context, cluster));
+        // In an account where nothing was ever set up, the missing policy is the one finding.
+        if !context.settings.is_local()
+            || context.account.policy().is_some()
+            || other_policy(context).is_some()
+        {
+            findings.extend(snapshots::snapshot_missing(context, cluster));
+        }
         findings.extend(snapshots::retention_wrong(context, cluster));
         findings.extend(state_store_unsafe(context, cluster));
         findings.extend(etcd_warning(context, cluster));
@@ -116,10 +125,13 @@ fn policy_missing(context: &Context) -> Option<Finding> {
             policy.id, policy.state, policy.status_message
         ),
     };
-    let next_step = format!(
+    let mut next_step = format!(
         "Create or enable the DLM policy:\n{}",
         context.commands.converge_and_apply()
     );
+    if context.settings.is_local() {
+        next_step += "\nOr deploy the stack, which also checks the backups every day and sends alerts. See docs/deploy.md.";
+    }
     Some(Finding::new(
         Kind::PolicyMissing,
         message.trim_end(),
@@ -198,7 +210,11 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
     let plan = context.command(Action::Plan, name);
     let policy = context.account.policy().map(|policy| policy.created);
     let volumes = cluster.volumes().map(|volume| volume.created);
-    let last_change = volumes.chain(policy).chain(cluster.restored_at()).max()?;
+    let last_change = volumes
+        .chain(policy)
+        .chain(cluster.restored_at())
+        .max()
+        .unwrap_or_default();
     let last_check = cluster.check.as_ref().map(|check| check.began_at);
     if now.duration_since(last_check.unwrap_or_default()) > CHECKED_WITHIN {
         let message = format!(
@@ -231,9 +247,12 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
             return is_old.then(|| finding.with_severity(Severity::Warning));
         }
     };
+    // There can't be a backup before the first run. But one that exists must be readable.
+    let awaits_backup = last_change > context.due_run
+        && !context.settings.is_local()
+        && !matches!(problem, Problem::NoBackup(why) if why.has_unreadable);
     let severity = match problem.kind() {
-        // There can't be a backup before the first run.
-        ErrorKind::NoBackup if last_change > context.due_run => return None,
+        ErrorKind::NoBackup if awaits_backup => return None,
         ErrorKind::BackupDoubtful if cluster.restored_at() > Some(context.due_run) => return None,
         ErrorKind::NoBackup | ErrorKind::BackupDoubtful | ErrorKind::BackupDamaged => {
             Severity::Critical
@@ -249,6 +268,53 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
     );
     let finding = Finding::new(Kind::NotRestorable, message, next_step);
     Some(finding.of_cluster(name).with_severity(severity))
+}
+
+/// Says why the latest drill has failed, in the words of AWS, or what it could not delete.
+fn drill_failed(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
+    let (name, drill) = (
+        &cluster.name,
+        cluster
+            .last_drill()
+            .filter(|_| cluster.exists(context.now))?,
+    );
+    let (event, commands, at) = (&drill.plan.event, context.commands, utc(drill.started_at));
+    let leftovers = drill
+        .warnings
+        .iter()
+        .find(|warning| matches!(warning, Warning::NotDeleted(..)));
+    let leftovers = leftovers.map(|warning| format!(" {}", warning.text(event, commands)));
+    let (severity, message) = if cluster.failed_drill().is_some() {
+        let problem = drill
+            .problem
+            .as_ref()
+            .map(|problem| problem.text(event, commands));
+        let problem = problem.unwrap_or("It made no progress for two hours.".to_owned());
+        (
+            Severity::Critical,
+            format!(
+                "{name} can't be restored, because its drill of {at} has failed: {problem}{}",
+                leftovers.unwrap_or_default()
+            ),
+        )
+    } else {
+        (
+            Severity::Warning,
+            format!(
+                "No further drill of {name} begins by itself after that of {at}.{}",
+                leftovers?
+            ),
+        )
+    };
+    let next_step = format!(
+        "Solve this. Look at the policies of your organization, the KMS keys and the quotas. Then repeat the drill:\n{}",
+        context.command(Action::Drill, name)
+    );
+    Some(
+        Finding::new(Kind::NotRestorable, message, next_step)
+            .of_cluster(name)
+            .with_severity(severity),
+    )
 }
 
 fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {

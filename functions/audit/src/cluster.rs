@@ -11,14 +11,18 @@ use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::folder::{CREATED, Folder, FolderProblem};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MemberKey};
 use etcd_backup_core::record::Check;
-use etcd_backup_core::restore::{Restore, Stage};
+use etcd_backup_core::restore::{Reason, Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_core::tags::{OFF, Tags};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::account::Account;
+
 /// A cluster without volumes was lost, and not deleted on purpose, if it has a snapshot from this time.
 const LOST_WITHIN: SignedDuration = SignedDuration::from_hours(4 * 24);
+/// Each cluster is checked once a day.
+pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 /// In a new etcd cluster, etcd-manager hasn't written its files yet.
 const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 
@@ -28,6 +32,8 @@ pub struct ClusterBackups<'a> {
     pub name: ClusterName,
     pub etcd: Cluster<'a>,
     pub records: Option<&'a Remembered>,
+    /// Whether it has an autoscaling group of masters.
+    pub has_masters: bool,
     /// Its latest restore, unless that was cancelled before it touched the cluster.
     pub last_restore: Option<&'a Restore>,
     /// The latest plan of a restore without options, usually the daily check.
@@ -49,18 +55,15 @@ pub struct Loss {
 }
 
 impl<'a> ClusterBackups<'a> {
-    pub fn new(
-        name: ClusterName,
-        etcd: Cluster<'a>,
-        records: Option<&'a Remembered>,
-        now: Timestamp,
-    ) -> Self {
+    pub fn new(name: ClusterName, etcd: Cluster<'a>, account: &'a Account, now: Timestamp) -> Self {
+        let records = account.records.get(&name);
         let mut restores = records
             .into_iter()
             .flat_map(|records| &records.restores.entries);
         Self {
             etcd,
             records,
+            has_masters: account.with_masters.contains(&name),
             last_restore: restores
                 .rfind(|restore| restore.stage != Stage::Cancelled || restore.has_touched_cluster),
             check: records.and_then(|records| latest_check(&name, records, now)),
@@ -120,16 +123,42 @@ impl<'a> ClusterBackups<'a> {
     pub fn is_off(&self) -> bool {
         let is_off = |tags: &Tags| tags.get(OFF).is_some_and(|value| value == "off");
         if self.etcd.volumes.is_empty() {
-            return self.etcd.latest_snapshots().all(|last| is_off(&last.tags));
+            return !self.etcd.snapshots.is_empty()
+                && self.etcd.latest_snapshots().all(|last| is_off(&last.tags));
         }
         self.volumes().all(|volume| is_off(&volume.tags))
     }
 
-    /// Whether it has volumes, or has lost them in the last days.
+    /// Whether it has volumes or masters, or has lost them in the last days.
     pub fn exists(&self, now: Timestamp) -> bool {
         let mut latest = self.etcd.latest_snapshots();
         !self.etcd.volumes.is_empty()
+            || self.has_masters
             || latest.any(|last| now.duration_since(last.started) <= LOST_WITHIN)
+    }
+
+    /// Its latest drill that has passed or failed. One that somebody has cancelled shows nothing.
+    pub fn last_drill(&self) -> Option<&'a Restore> {
+        let mut drills = self.records?.drills.entries.iter();
+        drills.rfind(|drill| {
+            !drill.is_unfinished() && !matches!(drill.cancelled, Some((Reason::Asked, _)))
+        })
+    }
+
+    /// Its latest drill if that has failed, unless a restore has succeeded since.
+    pub fn failed_drill(&self) -> Option<&'a Restore> {
+        let restored_at = self.last_restore.and_then(Restore::done_at);
+        self.last_drill()
+            .filter(|drill| drill.stage != Stage::Done && Some(drill.started_at) > restored_at)
+    }
+
+    /// Whether it could be restored at the latest check. `None` if there was none for two days.
+    pub fn is_restorable(&self, now: Timestamp) -> Option<bool> {
+        let check = self
+            .check
+            .as_ref()
+            .filter(|check| now <= check.began_at + CHECKED_WITHIN)?;
+        Some(check.outcome.is_ok() && self.failed_drill().is_none())
     }
 
     /// When the last restore ended, or began if it is unfinished.

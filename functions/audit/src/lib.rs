@@ -20,6 +20,7 @@ use etcd_backup_core::error::{Error, read_event};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::problem::Problem;
+use etcd_backup_core::report::drill_seconds;
 use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,8 @@ struct AuditEvent {
     now: Option<Timestamp>,
     /// The clusters to audit. An empty list means all clusters.
     clusters: BTreeSet<ClusterName>,
+    /// `false` sends no message to the alert topic.
+    alert: Option<bool>,
     /// CloudWatch adds this field if the event comes from the widget of a dashboard.
     #[serde(rename = "widgetContext")]
     widget: Option<Value>,
@@ -72,6 +75,17 @@ struct ClusterSummary {
     volumes: usize,
     backups: usize,
     latest_backup: Option<Timestamp>,
+    oldest_backup: Option<Timestamp>,
+    /// `None` if nobody has checked that for two days.
+    restorable: Option<bool>,
+    last_drill: Option<LastDrill>,
+}
+
+#[derive(Debug, Serialize)]
+struct LastDrill {
+    at: Timestamp,
+    /// How long it took until all volumes were available. `None` if it has failed.
+    seconds: Option<i64>,
 }
 
 /// Handles an invocation.
@@ -85,6 +99,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     }
     let event = read(&invocation.event)?;
     let mut account = Account::read(&aws, &settings).await?;
+    let all_names = account.with_masters.iter().cloned().collect();
     if !event.clusters.is_empty() {
         account.retain_clusters(&event.clusters);
     }
@@ -95,7 +110,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     if let Some(unknown) =
         asked.find(|name| !context.clusters.contains_key(name) && !context.off.contains(name))
     {
-        return Err(Problem::ClusterNotFound
+        return Err(Problem::ClusterNotFound(all_names)
             .error(&Event::new(Action::Plan, unknown), &invocation.commands));
     }
     context.read_more(&aws).await;
@@ -112,11 +127,15 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         // The question was about another time, so this is no news.
         return Ok(Answer::Audit(audit));
     }
-    for line in metrics::lines(&audit, event.clusters.is_empty()) {
-        println!("{line}");
+    // Only CloudWatch reads these lines. In the command, they would spoil its output.
+    if !settings.is_local() {
+        for line in metrics::lines(&audit, event.clusters.is_empty()) {
+            println!("{line}");
+        }
     }
     if let Some(topic_arn) = &settings.alert_topic_arn
         && !audit.findings.is_empty()
+        && event.alert != Some(false)
     {
         sns::publish(&aws, topic_arn, &alert).await?;
         audit.alerted = true;
@@ -140,20 +159,29 @@ fn read(event: &Value) -> Result<AuditEvent, Error> {
 }
 
 impl ClusterSummary {
-    fn new(cluster: &ClusterBackups) -> Self {
+    fn new(cluster: &ClusterBackups, now: Timestamp) -> Self {
         let backups = cluster.backups();
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
             backups: backups.len(),
             latest_backup: backups.iter().map(|backup| backup.at).max(),
+            oldest_backup: backups.iter().map(|backup| backup.at).min(),
+            restorable: cluster.is_restorable(now),
+            last_drill: cluster.last_drill().map(|drill| LastDrill {
+                at: drill.started_at,
+                seconds: drill_seconds(drill),
+            }),
         }
     }
 }
 
 impl Audit {
     fn new(context: &Context, findings: Vec<Finding>) -> Self {
-        let clusters = context.clusters.values().map(ClusterSummary::new);
+        let clusters = context
+            .clusters
+            .values()
+            .map(|cluster| ClusterSummary::new(cluster, context.now));
         Self {
             audited_at: context.now,
             worst: findings

@@ -26,7 +26,7 @@ use etcd_backup_core::bail;
 use etcd_backup_core::command::Commands;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::event::{Action, Event};
-use etcd_backup_core::ids::RestoreId;
+use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::problem::{Outdated, Problem};
 use etcd_backup_core::record::Record;
 use etcd_backup_core::report::Report;
@@ -137,6 +137,31 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         (Action::Drill, _) => drill(context, &event).await.map(status),
     };
     answer.map_err(|problem| problem.error(&event, context.commands))
+}
+
+/// Makes the daily check of these clusters now, or of all if none is named. Without a stack, no schedule does that.
+///
+/// # Errors
+///
+/// If the clusters can't be listed, or the outcome can't be recorded. A problem of a cluster is such an outcome.
+pub async fn check_now(
+    aws: &Aws,
+    settings: &Settings,
+    invocation: &Invocation,
+    mut clusters: Vec<ClusterName>,
+) -> Result<(), Error> {
+    let context = Context::new(aws, settings, invocation);
+    if clusters.is_empty() {
+        clusters.extend(schedule::find_clusters(context).await?.into_keys());
+    }
+    for cluster in &clusters {
+        let checks = context.records.checks(cluster).await?;
+        let checked = schedule::check(context, checks, false).await;
+        checked.map_err(|problem| {
+            problem.error(&Event::new(Action::Plan, cluster), context.commands)
+        })?;
+    }
+    Ok(())
 }
 
 async fn only_plan(context: Context<'_>, event: &Event) -> Result<Status, Problem> {

@@ -12,7 +12,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::problem::Problem;
-use etcd_backup_core::record::Check;
+use etcd_backup_core::record::{Check, Record};
 use etcd_backup_core::restore::Restore;
 use etcd_backup_core::schedule::SnapshotSchedule;
 use etcd_backup_core::settings::Settings;
@@ -58,8 +58,11 @@ pub async fn run(context: Context<'_>) -> Result<(), AwsError> {
         let has_time = index == 0 || context.time_left().as_secs() >= CHECK_SECONDS_MIN;
         let with_drill = !found.is_off && is_drill_due(remembered, context.settings, now);
         if has_time && is_check_due(remembered, found, with_drill, context.settings, now) {
-            let previous = remembered.checks.latest().map(|check| check.began_at);
-            log_failure(check(context, cluster, Some(previous), with_drill).await);
+            let checks = context.records.checks(cluster).await?;
+            // Another invocation may have been faster.
+            if checks.version == remembered.checks.version {
+                log_failure(check(context, checks, with_drill).await);
+            }
         }
     }
     Ok(())
@@ -73,7 +76,7 @@ fn log_failure(result: Result<(), Problem>) {
 
 /// What EC2 shows of a cluster that exists.
 #[derive(Default)]
-struct Found {
+pub struct Found {
     /// When the newest volume of `main` was created.
     changed_at: Timestamp,
     /// Whether somebody has switched its audit off.
@@ -81,7 +84,7 @@ struct Found {
 }
 
 /// The clusters that have volumes of `main`, or autoscaling groups of masters. A lost cluster has only the latter.
-async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
+pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
     let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
     let (volumes, with_masters) = tokio::try_join!(
         ec2::volumes(context.aws, etcd_tag),
@@ -154,18 +157,12 @@ fn is_drill_due(remembered: &Remembered, settings: &Settings, now: Timestamp) ->
 }
 
 /// Makes a plan, and records the outcome as the cluster's check. Then it may go on as a drill.
-///
-/// With `after`, it only does that if the latest check is still the one that began then. Another invocation may be faster.
 pub async fn check(
     context: Context<'_>,
-    cluster: &ClusterName,
-    after: Option<Option<Timestamp>>,
+    mut checks: Record<Check>,
     with_drill: bool,
 ) -> Result<(), Problem> {
-    let (mut checks, began_at) = (context.records.checks(cluster).await?, Timestamp::now());
-    if after.is_some_and(|after| after != checks.latest().map(|check| check.began_at)) {
-        return Ok(());
-    }
+    let (cluster, began_at) = (&checks.cluster(), Timestamp::now());
     // If this invocation crashes, the check counts as failed when the lock ends. Until then, the one before it counts.
     checks.entries = Vec::from_iter(checks.entries.pop());
     checks.entries.push(Check {

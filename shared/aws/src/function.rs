@@ -48,7 +48,7 @@ impl Invocation {
         let deadline = i64::try_from(event.context.deadline).ok();
         Self {
             partition: part(1),
-            commands: Commands { region: part(3) },
+            commands: Commands::new(part(3)),
             account: part(4),
             event: event.payload,
             now: Timestamp::now(),

@@ -16,9 +16,11 @@ pub mod ec2;
 pub mod function;
 pub mod iam;
 pub mod kms;
+pub mod lambda;
 pub mod masters;
 pub mod s3;
 pub mod sns;
+pub mod sts;
 
 mod error;
 

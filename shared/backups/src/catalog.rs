@@ -66,12 +66,13 @@ impl<'a> Catalog<'a> {
         if snapshots.is_empty()
             && backups.all.is_empty()
             && ec2::cluster_volumes(aws, cluster).await?.is_empty()
-            && masters::groups(aws, cluster).await?.is_empty()
         {
-            // The state store may be all that is left of the cluster.
-            return Err(state_store
-                .failure
-                .map_or(Problem::ClusterNotFound, Problem::Aws));
+            let with_masters = masters::clusters(aws).await.unwrap_or_default();
+            if !with_masters.contains(cluster) {
+                // The state store may be all that is left of the cluster.
+                let not_found = Problem::ClusterNotFound(with_masters.into_iter().collect());
+                return Err(state_store.failure.map_or(not_found, Problem::Aws));
+            }
         }
         Ok(Self {
             aws,

@@ -50,7 +50,9 @@ pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
                     unusable: allowed.unusable(None),
                     has_unreadable: allowed.has_unreadable(),
                     has_volumes: false,
+                    lacks_state_store: catalog.state_store.searched.is_empty(),
                     state_store_failure: catalog.state_store.failure.clone(),
+                    state_store_warnings: catalog.state_store.warnings.clone(),
                 })),
             });
         };

@@ -208,9 +208,7 @@ impl<'a> Records<'a> {
             }
             None => unreachable!("there are no records"),
         };
-        let commands = Commands {
-            region: self.aws.region(),
-        };
+        let commands = Commands::new(self.aws.region());
         let delete = commands
             .aws("dynamodb delete-item")
             .option("--table-name", table);

@@ -20,6 +20,8 @@ pub struct Status {
     pub cluster: ClusterName,
     /// The id of the plan.
     pub restore_id: RestoreId,
+    /// The options of the plan, as fields of an event.
+    pub options: serde_json::Map<String, serde_json::Value>,
     /// How far it is.
     pub stage: Stage,
     /// What a person must solve.

@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Display};
 
-use crate::event::Event;
+use crate::event::{Action, Event};
 use crate::ids::ClusterName;
 use crate::text::is_control;
 
@@ -33,6 +33,18 @@ impl Command {
     /// Adds an option and its value.
     pub fn option(self, name: &'static str, value: impl Display) -> Self {
         self.words(name).arg(value)
+    }
+
+    /// Adds an option if it has a value.
+    pub fn optional(self, name: &'static str, value: Option<impl Display>) -> Self {
+        value
+            .into_iter()
+            .fold(self, |command, value| command.option(name, value))
+    }
+
+    /// Adds an option without a value if it is set.
+    pub fn flag(self, name: &'static str, is_set: bool) -> Self {
+        if is_set { self.words(name) } else { self }
     }
 
     /// Adds an option that has several values.
@@ -71,13 +83,40 @@ pub(crate) fn quoted(text: &str) -> String {
 pub struct Commands {
     /// The AWS Region.
     pub region: String,
+    /// The state store, if the work is done without a stack. A stack knows its own.
+    pub state: Option<String>,
+    /// The AWS profile, if the person has named one.
+    pub profile: Option<String>,
+    /// Whether the person has asked to do the work without the stack.
+    pub is_local: bool,
 }
 
 impl Commands {
+    /// The commands that a function of the stack offers.
+    pub fn new(region: String) -> Self {
+        Self {
+            region,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the options that say where the cluster is to an `etcd-backup` command.
+    pub fn with_place(&self, command: Command) -> Command {
+        let command = self
+            .with_account(command)
+            .optional("--state", self.state.as_ref());
+        command.flag("--local", self.is_local)
+    }
+
+    fn with_account(&self, command: Command) -> Command {
+        command
+            .option("--region", &self.region)
+            .optional("--profile", self.profile.as_ref())
+    }
+
     /// A command of the AWS CLI: `commands.aws("ec2 detach-volume")`.
     pub fn aws(&self, operation: &'static str) -> Command {
-        let command = Command::new("aws").words(operation);
-        command.option("--region", &self.region)
+        self.with_account(Command::new("aws").words(operation))
     }
 
     /// The command that terminates instances.
@@ -86,28 +125,54 @@ impl Commands {
         terminate.list("--instance-ids", instances)
     }
 
-    /// The command that sends an event to the function `restore`.
+    /// The command that does what an event asks for.
     pub fn send(&self, event: &Event) -> Command {
-        Command::new("invoke restore").arg(serde_json::to_string(event).unwrap_or_default())
+        let command = Command::new("etcd-backup").words(match event.action {
+            Action::Plan | Action::Restore => "restore",
+            Action::List => "list",
+            Action::Status => "status",
+            Action::Cancel => "cancel",
+            Action::Drill => "drill",
+            Action::Backup => "backup",
+        });
+        let zones = event
+            .zones
+            .iter()
+            .map(|(member, zone)| format!("{member}={zone}"));
+        let command = zones
+            .fold(command.arg(&event.cluster), |command, zone| {
+                command.option("--zone", zone)
+            })
+            .optional("--at", event.at)
+            .optional("--backup", event.backup.as_ref())
+            .flag("--copy", event.copy)
+            .optional("--kms-key", event.kms_key_id.as_ref())
+            .optional("--id", event.restore_id.as_ref())
+            .flag("--dry-run", event.action == Action::Plan)
+            .flag(
+                "--yes",
+                event.action == Action::Restore && event.restore_id.is_some(),
+            );
+        self.with_place(command)
     }
 
     /// The command that audits one cluster, or all.
     pub fn audit(&self, cluster: Option<&ClusterName>) -> Command {
-        let event = cluster.map_or(
-            serde_json::json!({}),
-            |name| serde_json::json!({"clusters": [name]}),
-        );
-        Command::new("invoke audit").arg(event)
+        self.with_place(
+            cluster
+                .into_iter()
+                .fold(Command::new("etcd-backup audit"), Command::arg),
+        )
     }
 
     /// The command that shows what converge would change.
     pub fn converge(&self) -> Command {
-        Command::new(r#"invoke converge '{"action":"plan"}'"#)
+        self.with_place(Command::new("etcd-backup converge"))
     }
 
     /// The command that lets converge make its changes.
     pub fn converge_and_apply(&self) -> Command {
-        Command::new(r#"invoke converge '{"action":"apply"}'"#)
+        self.with_place(Command::new("etcd-backup converge --yes"))
     }
 }
 

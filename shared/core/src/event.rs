@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
 use crate::bail;
 use crate::error::{Error, read_event};
@@ -92,6 +92,18 @@ impl Event {
                 event.action,
                 Action::Restore | Action::Status | Action::Cancel
             );
+        if !event.options().is_empty()
+            && matches!(
+                event.action,
+                Action::Status | Action::Cancel | Action::List | Action::Backup
+            )
+            && event.restore_id.is_none()
+        {
+            bail!(
+                InvalidEvent,
+                "at, backup, copy, zones and kms_key_id are options of a plan, so this action doesn't take them"
+            );
+        }
         match &event.restore_id {
             Some(_) if !takes_id => bail!(
                 InvalidEvent,
@@ -107,6 +119,13 @@ impl Event {
             ),
             _ => Ok(event),
         }
+    }
+
+    /// The fields that choose the backup and the new volumes, if they are set.
+    pub fn options(&self) -> Map<String, Value> {
+        let mut fields = json!(self).as_object().cloned().unwrap_or_default();
+        fields.retain(|name, _| !["cluster", "action", "restore_id"].contains(&name.as_str()));
+        fields
     }
 
     /// The restore whose id is in the field `backup`.
@@ -159,8 +178,6 @@ impl Event {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

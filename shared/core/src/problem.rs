@@ -19,14 +19,14 @@ use crate::record::ENTRIES_MAX;
 use crate::settings::S3Folder;
 use crate::tags::{CLUSTER, Tags, cluster_tag_specification};
 use crate::text::{Limited, list, shown};
-use crate::warning::Doubtful;
+use crate::warning::{Doubtful, Warning};
 
 /// Something that a person must solve. [`Problem::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the text of each one is its documentation")]
 pub enum Problem {
     Aws(AwsError),
-    ClusterNotFound,
+    ClusterNotFound(Limited<ClusterName, 50>),
     // The backup
     NoBackup(Box<NoBackup>),
     Doubtful(Box<Doubtful>),
@@ -83,8 +83,12 @@ pub struct NoBackup {
     pub has_unreadable: bool,
     /// Whether volumes of `main` still exist.
     pub has_volumes: bool,
+    /// Whether no state store is configured.
+    pub lacks_state_store: bool,
     /// Why the backups of kops can't be listed.
     pub state_store_failure: Option<AwsError>,
+    /// What else may hide backups of kops, such as a place that the functions may not read.
+    pub state_store_warnings: Vec<Warning>,
 }
 
 /// A volume that masters would find beside those of the restore.
@@ -167,7 +171,7 @@ impl Problem {
         use Problem::*;
         match self {
             Aws(_) | WriteRefused(_) | CreationRefused(_) | CheckUnfinished => ErrorKind::AwsError,
-            ClusterNotFound => ErrorKind::ClusterNotFound,
+            ClusterNotFound(_) => ErrorKind::ClusterNotFound,
             NoBackup(_) | SnapshotPending(_) | NoWayBack(_) | TooFewCopies(_)
             | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
             Doubtful(_) => ErrorKind::BackupDoubtful,
@@ -202,11 +206,17 @@ impl Problem {
         let plain = |action| commands.send(&Event::new(action, cluster));
         match self {
             Self::Aws(error) => error.to_string(),
-            Self::ClusterNotFound => format!(
-                "There is no etcd volume and no backup of {cluster} in this account and Region. To list the clusters that \
-                 exist:\n{}\n{}",
-                commands.audit(None),
+            Self::ClusterNotFound(others) if others.is_empty() => format!(
+                "There is no etcd volume and no backup of {cluster} in this account and in the Region {}, and no other cluster \
+                 either. Check the Region and the credentials, and name kops's state store with --state.\n{}",
+                commands.region,
                 other_places(cluster, commands)
+            ),
+            Self::ClusterNotFound(others) => format!(
+                "There is no etcd volume and no backup of {cluster} in this account and in the Region {}. Check the name. \
+                 These clusters exist:\n{}",
+                commands.region,
+                others.lines(|name| format!("  {name}"))
             ),
             Self::NoBackup(why) => why.text(event, commands),
             Self::Doubtful(doubtful) => format!(
@@ -346,6 +356,15 @@ impl NoBackup {
         if !self.unusable.is_empty() {
             lines.push(self.unusable.to_string());
         }
+        if self.lacks_state_store && event.backup.is_none() {
+            lines.push(
+                "kops makes a backup every 15 minutes, but its state store is unknown here. Name it with --state or \
+                 KOPS_STATE_STORE. If a stack is deployed, also add --local, or set the stack's parameter StateStore."
+                    .to_owned(),
+            );
+        }
+        let warnings = self.state_store_warnings.iter();
+        lines.extend(warnings.map(|warning| warning.text(event, commands)));
         if self.has_volumes && event.wants_newest() {
             let backup = commands.send(&Event::new(Action::Backup, cluster));
             lines.push(format!(
@@ -438,14 +457,15 @@ fn other_places(cluster: &ClusterName, commands: &Commands) -> String {
     let tag = commands
         .aws("ec2 create-tags")
         .words("--resources $SNAPSHOT");
-    let plan = Command::new(
-        r#"invoke restore "{\"backup\":\"$SNAPSHOT\",\"action\":\"plan\",\"cluster\":\"$C\"}""#,
-    );
+    let plan = Command::new("etcd-backup restore")
+        .arg(cluster)
+        .words("--backup $SNAPSHOT --dry-run");
     format!(
         "Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a volume of \
          the etcd cluster main will do. Copy it to this Region and account, and set the shell variable SNAPSHOT to its id. Then \
-         tag it, and plan its restore:\n{} && C={cluster} && {plan}",
+         tag it, and plan its restore:\n{}",
         tag.option("--tags", format!("Key={CLUSTER},Value={cluster}"))
+            .and(commands.with_place(plan))
     )
 }
 

@@ -116,6 +116,7 @@ impl Report<'_> {
             action: self.action,
             cluster: plan.cluster().clone(),
             restore_id: plan.id.clone(),
+            options: plan.event.options(),
             stage: Stage::Planned,
             problem: problem.map(|problem| problem.text(&plan.event, self.commands)),
             problem_type: problem.map(Problem::kind),

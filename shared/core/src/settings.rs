@@ -167,7 +167,7 @@ impl Settings {
             records: read.optional("RESTORES_TABLE", "the name of a DynamoDB table", |text| {
                 is_name(text, 3..=255, "_.-")
             })?.map(RecordsPlace::Table),
-            drill_interval_days: read.count("DRILL_INTERVAL_DAYS", "0", 0..=365)?,
+            drill_interval_days: read.count("DRILL_INTERVAL_DAYS", "7", 0..=365)?,
             state_stores: read.value(
                 "STATE_STORE",
                 "",

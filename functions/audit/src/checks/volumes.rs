@@ -39,7 +39,7 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
         return Vec::from_iter(emptied.map(|finding| finding.of_etcd_cluster(&MAIN.into())));
     }
     if etcd.volumes.is_empty() {
-        let backups = backups(&ClusterSummary::new(cluster));
+        let backups = backups(&ClusterSummary::new(cluster, context.now));
         let message = format!("{name} has no etcd volumes any more. It has {backups}.");
         return vec![finding(message)];
     }

@@ -54,7 +54,7 @@ pub fn new_volume(
         .chain(snapshot.map(|snapshot| &snapshot.encryption));
     NewVolume {
         kind,
-        encryption: encryption(situation, key, own.flatten().next()),
+        encryption: encryption(situation, key, own.flatten().next(), old.is_some()),
         tags: tags::of_member(tags, &event.cluster, key, members, settings),
         copy_of: copy_of.map(|copied| copied.id.clone()),
     }
@@ -90,6 +90,7 @@ fn encryption(
     situation: &Situation,
     key: &MemberKey,
     own: Option<&Encryption>,
+    has_old_volume: bool,
 ) -> Option<Encryption> {
     let Situation {
         event, inventory, ..
@@ -104,7 +105,8 @@ fn encryption(
         return Some(known.clone());
     }
     if let Some(spec) = situation.spec().and_then(|spec| spec.member(key)) {
-        return encryption_in_spec(situation, spec);
+        // The spec only says what a volume is like if none is left.
+        return encryption_in_spec(situation, spec).filter(|_| !has_old_volume);
     }
     let volumes = inventory
         .volumes_by_member(&event.cluster)

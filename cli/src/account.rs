@@ -1,0 +1,284 @@
+//! The one seam of the program: it takes an event and returns the answer.
+//!
+//! If the stack is deployed, its function handles the event. Otherwise the same code runs in this process.
+
+use std::cell::RefCell;
+use std::env;
+use std::path::PathBuf;
+
+use etcd_backup_aws::function::Invocation;
+use etcd_backup_aws::lambda::{self, Outcome};
+use etcd_backup_aws::{Aws, sts};
+use etcd_backup_core::command::Commands;
+use etcd_backup_core::error::{AwsError, ErrorKind};
+use etcd_backup_core::event::Event;
+use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::settings::{RecordsPlace, Settings};
+use jiff::{SignedDuration, Timestamp};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+
+use crate::ui::Ui;
+use crate::{Failure, Options};
+
+/// The error codes for credentials that have expired, or that AWS doesn't know.
+const BAD_CREDENTIALS: [&str; 7] = [
+    "ExpiredToken",
+    "ExpiredTokenException",
+    "RequestExpired",
+    "InvalidClientTokenId",
+    "UnrecognizedClientException",
+    "InvalidSignatureException",
+    "SignatureDoesNotMatch",
+];
+const SIGN_IN: &str =
+    "Sign in, for example with aws sso login or aws login, or choose a profile with --profile.";
+/// The kind of the failure if Lambda hasn't answered. The function may have run all the same.
+const NO_ANSWER: &str = "Lambda.NoAnswer";
+/// Work that runs here has no time limit.
+const LOCAL_TIME: SignedDuration = SignedDuration::from_hours(365 * 24);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Function {
+    Audit,
+    Converge,
+    Restore,
+}
+
+impl Function {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Audit => "etcd-backup-audit",
+            Self::Converge => "etcd-backup-converge",
+            Self::Restore => "etcd-backup-restore",
+        }
+    }
+}
+
+/// An AWS account and Region, with or without a stack.
+pub struct Account<'a> {
+    pub aws: Aws,
+    options: &'a Options,
+    ui: &'a Ui,
+    /// Set as soon as it is clear that the work is done here.
+    local: OnceCell<Local>,
+    /// The event that asks for the status of the restore that is being watched.
+    pub watched: RefCell<Option<Event>>,
+}
+
+/// What the functions get from Lambda and from the stack.
+struct Local {
+    settings: Settings,
+    identity: sts::Identity,
+}
+
+impl Failure {
+    /// Whether the invocation has ended early or its answer is lost, so that the same event may succeed.
+    pub fn is_lost_answer(&self) -> bool {
+        ["Lambda.", "Sandbox.", "Runtime."]
+            .iter()
+            .any(|prefix| self.error_type.starts_with(prefix))
+    }
+}
+
+impl<'a> Account<'a> {
+    pub async fn new(options: &'a Options, ui: &'a Ui) -> Self {
+        Self {
+            aws: Aws::load(options.region.clone(), options.profile.as_deref()).await,
+            options,
+            ui,
+            local: OnceCell::new(),
+            watched: RefCell::default(),
+        }
+    }
+
+    /// Checks that there is a Region, and that there are credentials.
+    pub async fn check_access(&self) -> Result<(), Failure> {
+        if self.aws.region().is_empty() {
+            let message = "No AWS Region is set. Name the Region of the cluster with --region, or set AWS_REGION.";
+            return Err(Failure::new(ErrorKind::InvalidSetting, message));
+        }
+        sts::check_credentials(&self.aws).await.map_err(|reason| {
+            Failure::new(
+                ErrorKind::AwsError,
+                format!("There are no usable AWS credentials: {reason}\n{SIGN_IN}"),
+            )
+        })
+    }
+
+    /// Whether the work is done in this process. That is only known after the first call.
+    pub fn is_local(&self) -> bool {
+        self.options.local || self.local.initialized()
+    }
+
+    /// Makes commands with the options of this one.
+    pub fn commands(&self) -> Commands {
+        Commands {
+            region: self.aws.region(),
+            state: self
+                .options
+                .state
+                .clone()
+                .filter(|url| self.is_local() && !url.is_empty()),
+            profile: self.options.profile.clone(),
+            is_local: self.options.local,
+        }
+    }
+
+    /// Sends an event to the function `restore`.
+    pub async fn send<Answer: DeserializeOwned>(&self, event: &Event) -> Result<Answer, Failure> {
+        self.call(Function::Restore, json!(event)).await
+    }
+
+    /// Lets a function handle an event, and returns its answer.
+    pub async fn call<Answer: DeserializeOwned>(
+        &self,
+        function: Function,
+        event: Value,
+    ) -> Result<Answer, Failure> {
+        let of_stack = if self.is_local() {
+            None
+        } else {
+            self.invoke(function, &event).await?
+        };
+        let answer = match of_stack {
+            Some(answer) => answer,
+            None => Box::pin(self.handle_here(function, event))
+                .await
+                .map_err(advise_on_expiry)?,
+        };
+        serde_json::from_value(answer).map_err(|error| {
+            let message = format!(
+                "The answer of {} can't be read: {error}. Use the same version of etcd-backup as the stack, or add --local.",
+                function.name()
+            );
+            Failure::new(ErrorKind::AwsError, message)
+        })
+    }
+
+    /// Invokes the stack's function. `None` if it doesn't exist.
+    pub async fn invoke(
+        &self,
+        function: Function,
+        event: &Value,
+    ) -> Result<Option<Value>, Failure> {
+        match lambda::invoke(&self.aws, function.name(), event).await {
+            Ok(Outcome::NoSuchFunction) => Ok(None),
+            Ok(Outcome::Answer(answer)) => Ok(Some(answer)),
+            Ok(Outcome::Error(error)) => {
+                let other = Failure::new(
+                    ErrorKind::AwsError,
+                    format!("{} has failed: {error}", function.name()),
+                );
+                let mut failure = serde_json::from_value(error).unwrap_or(other);
+                if failure.error_type.is_empty() {
+                    failure.error_type = NO_ANSWER.to_owned();
+                }
+                Err(failure)
+            }
+            Err(error) if BAD_CREDENTIALS.iter().any(|code| error.is(code)) => Err(refusal(error)),
+            Err(error) => {
+                let message = format!(
+                    "{error}\nTo do the work here instead, with your own credentials, add --local."
+                );
+                let mut failure = Failure::new(ErrorKind::AwsError, message);
+                if error.is_transient {
+                    failure.error_type = NO_ANSWER.to_owned();
+                }
+                Err(failure)
+            }
+        }
+    }
+
+    async fn handle_here(&self, function: Function, event: Value) -> Result<Value, Failure> {
+        let Local { settings, identity } =
+            self.local.get_or_try_init(|| self.set_up_here()).await?;
+        let (aws, settings, now) = (self.aws.clone(), settings.clone(), Timestamp::now());
+        let invocation = Invocation {
+            event,
+            now,
+            deadline: now + LOCAL_TIME,
+            partition: identity.partition.clone(),
+            account: identity.account.clone(),
+            commands: self.commands(),
+        };
+        Ok(match function {
+            Function::Restore => to_json(restore::handle(aws, settings, invocation).await?),
+            Function::Converge => to_json(converge::handle(aws, settings, invocation).await?),
+            Function::Audit => {
+                // There is no schedule that has made the daily checks.
+                let named: Vec<ClusterName> =
+                    serde_json::from_value(invocation.event["clusters"].clone())
+                        .unwrap_or_default();
+                restore::check_now(&aws, &settings, &invocation, named).await?;
+                to_json(
+                    audit::handle(
+                        aws,
+                        settings,
+                        Invocation {
+                            now: Timestamp::now(),
+                            ..invocation
+                        },
+                    )
+                    .await?,
+                )
+            }
+        })
+    }
+
+    /// The settings are the defaults. The environment variables of the functions aren't read.
+    async fn set_up_here(&self) -> Result<Local, Failure> {
+        let state_stores = Vec::from_iter(self.options.state_store()?);
+        let (identity, region) = (
+            sts::identity(&self.aws).await.map_err(refusal)?,
+            self.aws.region(),
+        );
+        let file = state_folder()?.join(format!("etcd-backup/{}-{region}.json", identity.account));
+        let place = format!("in {region} of account {}", identity.account);
+        self.ui.note(&if self.options.local {
+            format!("This runs here, with your credentials, {place}.")
+        } else {
+            format!("No stack {place}, so this runs here, with your credentials.")
+        });
+        let settings = Settings {
+            records: Some(RecordsPlace::File(file)),
+            state_stores,
+            ..Settings::read(&|_| None)?
+        };
+        Ok(Local { settings, identity })
+    }
+}
+
+fn to_json(answer: impl Serialize) -> Value {
+    json!(answer)
+}
+
+/// The failure if AWS refuses the first call.
+fn refusal(error: AwsError) -> Failure {
+    advise_on_expiry(Failure::new(ErrorKind::AwsError, error.to_string()))
+}
+
+fn advise_on_expiry(mut failure: Failure) -> Failure {
+    let message = &failure.error_message;
+    if failure.is(ErrorKind::AwsError)
+        && BAD_CREDENTIALS
+            .iter()
+            .any(|code| message.contains(&format!("({code})")))
+    {
+        failure.error_message =
+            format!("Your AWS credentials have expired or aren't valid: {message}\n{SIGN_IN}");
+    }
+    failure
+}
+
+/// The user's folder for state. Source: XDG Base Directory Specification.
+fn state_folder() -> Result<PathBuf, Failure> {
+    let configured = env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
+    let folder = configured.or_else(|| Some(env::home_dir()?.join(".local/state")));
+    let message = "There is no folder for the records of restores. Set XDG_STATE_HOME or HOME.";
+    folder.ok_or(Failure::new(ErrorKind::InvalidSetting, message))
+}

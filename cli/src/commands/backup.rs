@@ -1,0 +1,68 @@
+//! `etcd-backup backup`
+
+use etcd_backup_core::answer::{BackupList, ListedBackup, TakenSnapshot};
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::ids::{BackupId, ClusterName};
+use jiff::{SignedDuration, Timestamp};
+use tokio::time::sleep;
+
+use super::watch::ASK_EVERY;
+use crate::account::Account;
+use crate::ui::Ui;
+use crate::{Exit, Failure};
+
+/// EC2 may not show a new snapshot at once. If it isn't listed after this time, it has failed.
+const SHOWN_AFTER: SignedDuration = SignedDuration::from_mins(2);
+
+pub async fn run(cluster: &ClusterName, account: &Account<'_>, ui: &Ui) -> Result<Exit, Failure> {
+    let event = Event::new(Action::Backup, cluster);
+    let answer: BackupList<TakenSnapshot> = ui
+        .during("Taking snapshots", &account.aws, account.send(&event))
+        .await?;
+    let completed = until_completed(&answer, account);
+    ui.during(
+        "Waiting until EC2 has completed the snapshots. They go on without this command",
+        &account.aws,
+        completed,
+    )
+    .await?;
+    ui.result(&answer, &answer.text);
+    Ok(Exit::Success)
+}
+
+/// Waits for the snapshots of `main`. Only these are backups, so only these are listed.
+async fn until_completed(
+    taken: &BackupList<TakenSnapshot>,
+    account: &Account<'_>,
+) -> Result<(), Failure> {
+    let (list, shown_by) = (
+        Event::new(Action::List, &taken.cluster),
+        Timestamp::now() + SHOWN_AFTER,
+    );
+    for snapshot in taken
+        .backups
+        .iter()
+        .filter(|snapshot| snapshot.etcd_cluster.is_main())
+    {
+        let id = BackupId::Snapshot(snapshot.id.clone());
+        loop {
+            match account.send::<BackupList<ListedBackup>>(&list).await {
+                Ok(listed) => match listed.backups.iter().find(|backup| backup.id == id) {
+                    Some(backup) if !backup.pending => break,
+                    None if Timestamp::now() > shown_by => {
+                        let message = format!(
+                            "EC2 could not complete the snapshot {id}. Check the volume's state and its KMS key, and try again."
+                        );
+                        return Err(Failure::new(ErrorKind::AwsError, message));
+                    }
+                    _ => {}
+                },
+                Err(failure) if failure.is_lost_answer() => {}
+                Err(failure) => return Err(failure),
+            }
+            sleep(ASK_EVERY).await;
+        }
+    }
+    Ok(())
+}

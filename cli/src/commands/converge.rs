@@ -1,0 +1,77 @@
+//! `etcd-backup converge`
+
+use clap::Args;
+use etcd_backup_core::command::Commands;
+use etcd_backup_core::error::ErrorKind;
+use serde_json::{Value, json};
+
+use crate::account::{Account, Function};
+use crate::ui::Ui;
+use crate::{Exit, Failure};
+
+#[derive(Args)]
+pub struct Arguments {
+    /// Make the changes
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn run(
+    Arguments { yes }: Arguments,
+    account: &Account<'_>,
+    ui: &Ui,
+) -> Result<Exit, Failure> {
+    if yes && account.is_local() {
+        refuse_if_stack_exists(account).await?;
+    }
+    let converge = account.call(
+        Function::Converge,
+        json!({"action": if yes { "apply" } else { "plan" }}),
+    );
+    let answer: Value = ui
+        .during(
+            "Comparing DLM and IAM with the settings",
+            &account.aws,
+            converge,
+        )
+        .await?;
+    let (mut text, has_drifted) = (
+        answer["text"].as_str().unwrap_or_default().to_owned(),
+        answer["outcome"] == "drifted",
+    );
+    if has_drifted && !text.contains("etcd-backup converge") {
+        text += &format!(
+            "\n\nTo make these changes:\n{}",
+            account.commands().converge_and_apply()
+        );
+    }
+    ui.result(&answer, &text);
+    Ok(if has_drifted {
+        Exit::NeedsAttention
+    } else {
+        Exit::Success
+    })
+}
+
+/// `--local` uses the default settings. If the stack keeps more snapshots than these, DLM would delete the others.
+async fn refuse_if_stack_exists(account: &Account<'_>) -> Result<(), Failure> {
+    let reason = match account
+        .invoke(Function::Converge, &json!({"action": "plan"}))
+        .await
+    {
+        Ok(None) => return Ok(()),
+        Ok(Some(_)) => "A stack manages the DLM policy",
+        Err(_) => "Lambda doesn't rule out that a stack manages the DLM policy",
+    };
+    let of_stack = Commands {
+        is_local: false,
+        state: None,
+        ..account.commands()
+    };
+    let message = format!(
+        "{reason}. With --local, its settings would be replaced by the defaults, and DLM could delete snapshots. Let the stack \
+         make the changes:\n{}",
+        of_stack.converge_and_apply()
+    );
+    Err(Failure::new(ErrorKind::InvalidEvent, message))
+}

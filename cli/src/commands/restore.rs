@@ -1,0 +1,146 @@
+//! `etcd-backup restore`
+
+use clap::Args;
+use etcd_backup_core::answer::Status;
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::ids::{BackupId, RestoreId};
+use etcd_backup_core::restore::Stage;
+use etcd_backup_core::text::with_age;
+use jiff::Timestamp;
+
+use super::{OfCluster, restore_id, watch};
+use crate::account::Account;
+use crate::ui::Ui;
+use crate::{Exit, Failure, time};
+
+#[derive(Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    of: OfCluster,
+    /// Use the newest backup from this time or before: 2026-11-22T14:02:11Z, '2026-11-22 14:02', 14:02:11 or '90m ago', in UTC
+    #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "backup")]
+    at: Option<Timestamp>,
+    /// Use this backup. With the id of a restore, go back to the data that it has replaced
+    #[arg(long, value_name = "ID")]
+    backup: Option<BackupId>,
+    /// Copy the volumes from their snapshots as they are. Afterwards, all nodes must be replaced
+    #[arg(long)]
+    copy: bool,
+    /// Create the volumes of a member in this availability zone, for example a=eu-west-2a
+    #[arg(long, value_name = "MEMBER=ZONE", value_parser = member_and_zone)]
+    zone: Vec<(String, String)>,
+    /// Encrypt the new volumes with this KMS key
+    #[arg(long, value_name = "KEY")]
+    kms_key: Option<String>,
+    /// Carry out this plan, or go on with this restore
+    #[arg(long, value_parser = restore_id, conflicts_with_all = ["at", "backup", "copy", "zone", "kms_key"])]
+    id: Option<RestoreId>,
+    /// Only show the plan
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Restore without asking
+    #[arg(long, short)]
+    yes: bool,
+}
+
+fn member_and_zone(text: &str) -> Result<(String, String), &'static str> {
+    let (member, zone) = text
+        .split_once('=')
+        .ok_or("expected a member and its zone, for example a=eu-west-2a")?;
+    Ok((member.to_owned(), zone.to_owned()))
+}
+
+pub async fn run(arguments: Arguments, account: &Account<'_>, ui: &Ui) -> Result<Exit, Failure> {
+    let cluster = &arguments.of.cluster;
+    if let Some(at) = arguments.at {
+        ui.note(&format!(
+            "Looking for the newest backup from {} or before.",
+            with_age(at, Timestamp::now()) + ","
+        ));
+    }
+    let offered = match &arguments.id {
+        Some(id) => {
+            account
+                .send(&Event::with_id(Action::Status, cluster, id))
+                .await?
+        }
+        None => {
+            ui.during(
+                "Reading the backup, and making a plan",
+                &account.aws,
+                plan_or_unfinished(&arguments, account),
+            )
+            .await?
+        }
+    };
+    let can_be_carried_out = offered.stage == Stage::Planned && offered.problem.is_none()
+        || offered.stage.is_unfinished();
+    if !can_be_carried_out {
+        if let (Stage::Planned, Some(kind), Some(problem)) =
+            (offered.stage, offered.problem_type, &offered.problem)
+        {
+            return Err(Failure::new(kind, problem));
+        }
+        ui.status(&offered);
+        return Ok(watch::exit_code(&offered));
+    }
+    if arguments.dry_run || !arguments.yes && !ui.can_ask() {
+        ui.status(&offered);
+        return Ok(Exit::Success);
+    }
+
+    ui.preview(&offered);
+    let verb = if offered.stage == Stage::Planned {
+        "restore"
+    } else {
+        "go on with this restore"
+    };
+    if !arguments.yes
+        && ui
+            .ask(&format!("To {verb}, type the name of the cluster:"))
+            .await
+            != cluster.as_str()
+    {
+        let message = format!("That isn't the name {cluster}, so nothing was done.");
+        return Err(Failure::new(ErrorKind::InvalidEvent, message));
+    }
+    ui.note("");
+    let status = watch::carry_out(&offered, account, ui).await?;
+    ui.note("");
+    ui.status(&status);
+    Ok(watch::exit_code(&status))
+}
+
+/// A new plan, unless the same command was interrupted. Then this is the status of its restore.
+async fn plan_or_unfinished(
+    arguments: &Arguments,
+    account: &Account<'_>,
+) -> Result<Status, Failure> {
+    let cluster = &arguments.of.cluster;
+    let event = Event {
+        at: arguments.at,
+        backup: arguments.backup.clone(),
+        copy: arguments.copy,
+        zones: arguments.zone.iter().cloned().collect(),
+        kms_key_id: arguments.kms_key.clone(),
+        ..Event::new(Action::Plan, cluster)
+    };
+    let mut unfinished = None;
+    if !arguments.dry_run {
+        unfinished = match account
+            .send::<Status>(&Event::new(Action::Status, cluster))
+            .await
+        {
+            Err(failure) if failure.is(ErrorKind::RestoreNotFound) || failure.is_lost_answer() => {
+                None
+            }
+            latest => Some(latest?).filter(|latest| latest.stage.is_unfinished()),
+        };
+    }
+    let same = unfinished.filter(|unfinished| unfinished.options == event.options());
+    match same {
+        Some(unfinished) => Ok(unfinished),
+        None => watch::repeat_if_lost(&event, account).await,
+    }
+}

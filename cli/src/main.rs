@@ -1,0 +1,163 @@
+//! The program `etcd-backup`.
+//!
+//! Each file in [`commands`] turns its arguments into events, and shows the answers with [`ui`]. [`account`] decides where an
+//! event is handled: by the stack's function, or by the same code in this process.
+
+mod account;
+mod commands;
+mod time;
+mod ui;
+
+use std::process::exit;
+
+use clap::{Args, Parser, ValueEnum};
+use etcd_backup_core::error::{Error, ErrorKind};
+use etcd_backup_core::settings::S3Folder;
+use serde::{Deserialize, Serialize};
+
+use crate::account::Account;
+use crate::commands::Command;
+use crate::ui::Ui;
+
+/// Restores the etcd of kops clusters on AWS, from kops's own backups or from snapshots.
+///
+/// If the stack etcd-backup is deployed, this invokes its functions. Otherwise it does the same work here, with your
+/// credentials.
+#[derive(Parser)]
+#[command(
+    version,
+    max_term_width = 100,
+    propagate_version = true,
+    after_help = "To see how a cluster would be restored: etcd-backup restore CLUSTER --dry-run"
+)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Args)]
+#[command(next_help_heading = "Options of all commands")]
+struct Options {
+    /// kops's state store, for example s3://my-kops-state. A stack uses its own parameter StateStore instead
+    #[arg(
+        long,
+        global = true,
+        value_name = "URL",
+        env = "KOPS_STATE_STORE",
+        hide_env_values = true
+    )]
+    state: Option<String>,
+    /// The AWS Region of the cluster
+    #[arg(long, global = true)]
+    region: Option<String>,
+    /// The AWS profile to use
+    #[arg(long, global = true)]
+    profile: Option<String>,
+    /// Do the work here, even if a stack is deployed
+    #[arg(long, global = true)]
+    local: bool,
+    /// The format of the result
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
+    output: Format,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+/// The exit codes. clap ends with 2 after wrong usage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Exit {
+    Success = 0,
+    Failed = 1,
+    /// The audit has critical findings, or converge has left a difference.
+    NeedsAttention = 3,
+    Interrupted = 130,
+}
+
+/// Why a command has failed, in the form of a Lambda function's error. Lambda has kinds of its own, so the kind is a text.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Failure {
+    #[serde(default)]
+    error_type: String,
+    error_message: String,
+}
+
+impl Failure {
+    fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Error::new(kind, message).into()
+    }
+
+    fn is(&self, kind: ErrorKind) -> bool {
+        self.error_type == <&str>::from(kind)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self {
+            error_type: error.name().to_owned(),
+            error_message: error.message,
+        }
+    }
+}
+
+impl Options {
+    /// The state store. Only work that is done here needs it, so only that fails if it isn't in S3.
+    fn state_store(&self) -> Result<Option<S3Folder>, Failure> {
+        let Some(url) = self.state.as_ref().filter(|url| !url.is_empty()) else {
+            return Ok(None);
+        };
+        let message = format!(
+            "--state or KOPS_STATE_STORE is {url:?}. Set it to a folder in S3, for example s3://my-kops-state."
+        );
+        S3Folder::parse(url)
+            .map(Some)
+            .ok_or(Failure::new(ErrorKind::InvalidSetting, message))
+    }
+}
+
+#[tokio::main]
+async fn main() {
+    let Cli { command, options } = Cli::parse();
+    let ui = Ui::new(options.output);
+    let code = match run(command, &options, &ui).await {
+        Ok(code) => code,
+        Err(failure) => {
+            ui.error(&failure);
+            Exit::Failed
+        }
+    };
+    // A thread may still wait for the keyboard, or read a backup.
+    exit(code as i32);
+}
+
+async fn run(command: Command, options: &Options, ui: &Ui) -> Result<Exit, Failure> {
+    let command = match command {
+        Command::Offline(command) => return Ok(command.run()),
+        Command::Online(command) => command,
+    };
+    let account = Account::new(options, ui).await;
+    let work = async {
+        account.check_access().await?;
+        Box::pin(command.run(&account, ui)).await
+    };
+    tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => {}
+        result = work => return result,
+    }
+    commands::watch::say_where_things_stand(&account, ui).await;
+    Ok(Exit::Interrupted)
+}

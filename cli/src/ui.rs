@@ -1,0 +1,246 @@
+//! Everything that the terminal shows. Results go to standard output, and all else to standard error.
+
+use std::cell::RefCell;
+use std::env;
+use std::io::{self, IsTerminal, Write};
+use std::pin::pin;
+use std::time::Duration;
+
+use anstyle::{AnsiColor, Style};
+use etcd_backup_aws::Aws;
+use etcd_backup_core::answer::{Progress, Status};
+use etcd_backup_core::restore::Stage;
+use etcd_backup_core::text::is_control;
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use jiff::Timestamp;
+use serde::Serialize;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::{Failure, Format};
+
+const BOLD: Style = Style::new().bold();
+const GREEN: Style = AnsiColor::Green.on_default();
+const YELLOW: Style = AnsiColor::Yellow.on_default().bold();
+const RED: Style = AnsiColor::Red.on_default().bold();
+const SECOND: Duration = Duration::from_secs(1);
+
+pub struct Ui {
+    format: Format,
+    /// Whether lines may move. Otherwise there is a new line for each change.
+    has_moving_lines: bool,
+    line: RefCell<Option<Line>>,
+}
+
+/// The line that shows what is going on.
+struct Line {
+    /// The stage of a restore that it is about, if any.
+    stage: Option<Stage>,
+    began_at: Timestamp,
+    text: String,
+    bar: ProgressBar,
+}
+
+impl Ui {
+    pub fn new(format: Format) -> Self {
+        let is_plain = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
+            || env::var("TERM").is_ok_and(|term| term == "dumb");
+        Self {
+            format,
+            has_moving_lines: io::stderr().is_terminal() && !is_plain,
+            line: RefCell::default(),
+        }
+    }
+
+    /// Prints the result of a command: its text, or with `-o json` the whole answer.
+    pub fn result(&self, answer: &impl Serialize, text: &str) {
+        self.end_line(false);
+        match self.format {
+            Format::Text => print(&heading(text)),
+            Format::Json => print(&serde_json::to_string_pretty(answer).unwrap_or_default()),
+        }
+    }
+
+    /// Prints a plan or a restore as the result of a command.
+    pub fn status(&self, status: &Status) {
+        if self.format == Format::Json {
+            return self.result(status, "");
+        }
+        self.preview(status);
+        for (number, step) in (1..).zip(&status.next_steps) {
+            print(&format!(
+                "{}{number}. {}",
+                if number == 1 { "\n" } else { "" },
+                safe(step)
+            ));
+        }
+    }
+
+    /// Shows a plan or a restore without its next steps, because the command takes the next one.
+    pub fn preview(&self, status: &Status) {
+        self.end_line(false);
+        match self.format {
+            Format::Text => print(&heading(&status.summary)),
+            Format::Json => self.eprint(&heading(&status.summary)),
+        }
+        for warning in &status.warnings {
+            self.eprint(&format!("\n{YELLOW}Warning:{YELLOW:#} {}", safe(warning)));
+        }
+        if let Some(problem) = &status.problem {
+            self.eprint(&format!("\n{RED}Problem:{RED:#} {}", safe(problem)));
+        }
+    }
+
+    /// Says something that isn't a result.
+    pub fn note(&self, text: &str) {
+        self.eprint(&safe(text));
+    }
+
+    pub fn error(&self, failure: &Failure) {
+        self.end_line(false);
+        self.eprint(&format!(
+            "{RED}Error:{RED:#} {}",
+            safe(&failure.error_message)
+        ));
+        if self.format == Format::Json {
+            self.result(failure, "");
+        }
+    }
+
+    /// Whether a person can answer a question.
+    pub fn can_ask(&self) -> bool {
+        io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+
+    /// Asks a question, and returns the line that the person types.
+    pub async fn ask(&self, question: &str) -> String {
+        let _ = write!(anstream::stderr(), "\n{BOLD}{question}{BOLD:#} ");
+        let line = spawn_blocking(|| io::stdin().lines().next()?.ok()).await;
+        line.ok().flatten().unwrap_or_default().trim().to_owned()
+    }
+
+    /// Shows what is being done, if that takes over a second, and how much data it has moved.
+    pub async fn during<T>(&self, what: &str, aws: &Aws, work: impl Future<Output = T>) -> T {
+        let (mut work, before) = (pin!(work), aws.transferred_bytes());
+        loop {
+            if let Ok(done) = timeout(SECOND, &mut work).await {
+                self.end_line(false);
+                return done;
+            }
+            let bytes = aws.transferred_bytes() - before;
+            let moved = (bytes > 0).then(|| HumanBytes(bytes).to_string());
+            self.show(None, what, &moved.unwrap_or_default());
+        }
+    }
+
+    /// Shows how far a restore is: one line for each stage.
+    pub fn progress(&self, status: &Status) {
+        let shown = self.line.borrow().as_ref().and_then(|line| line.stage);
+        if shown.is_some_and(|shown| shown != status.stage) {
+            self.end_line(
+                shown < Some(status.stage)
+                    && status.stage <= Stage::Done
+                    && status.serves != Some(false),
+            );
+        }
+        if let Some(Progress { what, done, total }) = &status.progress {
+            let filled = (done * 10).checked_div(*total).unwrap_or(0).min(10) as usize;
+            let bar = format!("{}{}", "█".repeat(filled), "░".repeat(10 - filled));
+            self.show(
+                Some(status.stage),
+                &format!("{}: {}", titles(status.stage).0, safe(what)),
+                &bar,
+            );
+        }
+    }
+
+    /// Updates the line. Only a moving line has the `amount`.
+    fn show(&self, stage: Option<Stage>, text: &str, amount: &str) {
+        let mut line = self.line.borrow_mut();
+        let line = line.get_or_insert_with(|| Line {
+            stage,
+            began_at: Timestamp::now(),
+            text: String::new(),
+            bar: self.spinner(),
+        });
+        line.bar.set_prefix(amount.to_owned());
+        if line.text != text {
+            text.clone_into(&mut line.text);
+            line.bar.set_message(line.text.clone());
+            if !self.has_moving_lines {
+                let _ = writeln!(anstream::stderr(), "{text}");
+            }
+        }
+    }
+
+    fn spinner(&self) -> ProgressBar {
+        if !self.has_moving_lines {
+            return ProgressBar::hidden();
+        }
+        let style = ProgressStyle::with_template("{spinner:.cyan} {wide_msg} {prefix}")
+            .expect("the template is valid");
+        let bar = ProgressBar::new_spinner().with_style(style.tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏ "));
+        bar.enable_steady_tick(Duration::from_millis(100));
+        bar
+    }
+
+    /// Removes the moving line. A stage that has succeeded leaves a line with its duration.
+    pub fn end_line(&self, has_succeeded: bool) {
+        let Some(Line {
+            stage,
+            began_at,
+            bar,
+            ..
+        }) = self.line.take()
+        else {
+            return;
+        };
+        bar.finish_and_clear();
+        if let Some(stage) = stage.filter(|_| has_succeeded) {
+            let seconds = Timestamp::now().duration_since(began_at).as_secs();
+            self.eprint(&format!(
+                "{GREEN}✓{GREEN:#} {:50} {}:{:02}",
+                titles(stage).1,
+                seconds / 60,
+                seconds % 60
+            ));
+        }
+    }
+
+    fn eprint(&self, text: &str) {
+        let print = || drop(writeln!(anstream::stderr(), "{text}"));
+        match self.line.borrow().as_ref() {
+            Some(line) => line.bar.suspend(print),
+            None => print(),
+        }
+    }
+}
+
+/// What a stage is called while it runs, and afterwards.
+fn titles(stage: Stage) -> (&'static str, &'static str) {
+    match stage {
+        Stage::ReplacingMasters => ("Replacing masters", "Terminated the old masters"),
+        Stage::StartingEtcd => ("Starting etcd", "Started etcd on the new volumes"),
+        _ => ("Creating volumes", "Created the new volumes"),
+    }
+}
+
+/// Writes a line to standard output. It is no error if nobody reads it, as in `| head`.
+pub fn print(text: &str) {
+    let _ = writeln!(anstream::stdout(), "{text}");
+}
+
+/// A text whose first line is bold.
+fn heading(text: &str) -> String {
+    let text = safe(text);
+    let (first, rest) = text.split_at(text.find('\n').unwrap_or(text.len()));
+    format!("{BOLD}{first}{BOLD:#}{rest}")
+}
+
+/// Keeps the text of an answer from controlling the terminal.
+fn safe(text: &str) -> String {
+    text.replace(
+        |character| is_control(character) && character != '\n',
+        "\u{fffd}",
+    )
+}

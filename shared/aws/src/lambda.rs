@@ -1,0 +1,66 @@
+//! Lambda: invokes the functions of the stack.
+
+use std::time::Duration;
+
+use aws_config::retry::RetryConfig;
+use aws_config::timeout::TimeoutConfig;
+use aws_sdk_lambda::Client;
+use aws_smithy_types::Blob;
+use etcd_backup_core::error::AwsError;
+use serde_json::Value;
+
+use crate::Aws;
+use crate::error::{aws_error, incomplete, none_if};
+
+const INVOKE: &str = "lambda:InvokeFunction";
+/// Lambda ends a function after 900 seconds.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(920);
+const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
+
+/// What has come of an invocation.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// The function has answered this.
+    Answer(Value),
+    /// The function has failed. This usually has the fields `errorType` and `errorMessage`.
+    Error(Value),
+    /// Lambda says that the function doesn't exist.
+    NoSuchFunction,
+}
+
+/// Invokes a function, and waits for its answer. The call is never repeated, because the function may have run.
+pub async fn invoke(aws: &Aws, function: &str, event: &Value) -> Result<Outcome, AwsError> {
+    let timeouts = TimeoutConfig::builder().connect_timeout(CONNECTED_WITHIN);
+    let config = aws_sdk_lambda::config::Builder::from(aws.config())
+        .retry_config(RetryConfig::disabled())
+        .timeout_config(timeouts.operation_attempt_timeout(ANSWERED_WITHIN).build());
+    let invoke = Client::from_conf(config.build())
+        .invoke()
+        .function_name(function);
+    let answer = invoke
+        .payload(Blob::new(event.to_string()))
+        .send()
+        .await
+        .map_err(|error| {
+            let is_throttled = error
+                .raw_response()
+                .is_some_and(|response| response.status().as_u16() == 429);
+            let error = aws_error(INVOKE)(error);
+            AwsError {
+                is_transient: error.is_transient || is_throttled,
+                ..error
+            }
+        });
+    let Some(answer) = none_if("ResourceNotFoundException", answer)? else {
+        return Ok(Outcome::NoSuchFunction);
+    };
+    let payload = answer
+        .payload
+        .and_then(|payload| serde_json::from_slice(payload.as_ref()).ok());
+    let payload = payload.ok_or_else(|| incomplete(INVOKE))?;
+    Ok(if answer.function_error.is_some() {
+        Outcome::Error(payload)
+    } else {
+        Outcome::Answer(payload)
+    })
+}

@@ -1,0 +1,57 @@
+//! STS: who the caller is.
+
+use std::error::Error;
+
+use aws_sdk_sts::config::ProvideCredentials;
+use etcd_backup_core::error::AwsError;
+
+use crate::Aws;
+use crate::error::{aws_error, incomplete};
+
+/// The account that the credentials belong to.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// `aws`, `aws-cn` or `aws-us-gov`.
+    pub partition: String,
+    /// Its id.
+    pub account: String,
+}
+
+/// Asks AWS whose the credentials are. This needs no permission.
+pub async fn identity(aws: &Aws) -> Result<Identity, AwsError> {
+    const OPERATION: &str = "sts:GetCallerIdentity";
+    let answer = aws
+        .sts()
+        .get_caller_identity()
+        .send()
+        .await
+        .map_err(aws_error(OPERATION))?;
+    let partition = answer
+        .arn()
+        .and_then(|arn| arn.split(':').nth(1))
+        .map(str::to_owned);
+    let (partition, account) = partition
+        .zip(answer.account)
+        .ok_or_else(|| incomplete(OPERATION))?;
+    Ok(Identity { partition, account })
+}
+
+/// Checks that credentials can be loaded. Whether AWS accepts them only shows in a call.
+///
+/// # Errors
+///
+/// The reason, for example that a session has expired.
+pub async fn check_credentials(aws: &Aws) -> Result<(), String> {
+    let provider = aws
+        .config()
+        .credentials_provider()
+        .ok_or("none are configured.")?;
+    let Err(error) = provider.provide_credentials().await else {
+        return Ok(());
+    };
+    let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
+    let reason = causes.last().map(ToString::to_string).unwrap_or_default();
+    Err(etcd_backup_core::text::shown(
+        reason.lines().next().unwrap_or_default(),
+    ))
+}
