@@ -1,109 +1,79 @@
 """The demo: a cluster loses its etcd and gets it back, on an emulated AWS.
 
-The functions are real, and call AWS over HTTP as in Lambda. Only AWS, the masters and the time are emulated.
+The command and the functions are real, and call AWS over HTTP. Only AWS, the masters and the time are emulated.
 """
 
-import json
-import re
 import sys
-import textwrap
 from datetime import timedelta
 from typing import Any
 
-from bash import run_bash, runbook_functions
+from command import Command
 from conftest import SCHEDULED_EVENT, Aws
-from images import kubernetes_objects, put_on
 
 CLUSTER = "k8s.mycompany.tld"
+STORE = "s3://my-kops-state"
+ETCD = "3.5.21"
+
+
+class CommandWithOneOutput(Command):
+    """Its `stdout` also has the progress, in the order in which a person sees it."""
+
+    def _start(self, line: list[Any], variables: dict[str, Any], stdin: Any, stdout: Any, stderr: Any) -> None:
+        super()._start(line, variables, stdin, stdout, stdout)
 
 
 def scene(title: str) -> None:
     print(f"\n\033[1m{title}\033[0m" if sys.stdout.isatty() else f"\n== {title}")
 
 
-def show(text: str, lines: int) -> None:
-    """Prints the beginning of an answer. Long lines are wrapped."""
-    all_lines = text.strip().splitlines()
-    for line in all_lines[:lines]:
-        print(textwrap.fill(line, 116, initial_indent="  ", subsequent_indent="     ", break_on_hyphens=False))
-    if len(all_lines) > lines:
-        print(f"  … {len(all_lines) - lines} more lines")
-
-
-def invoke(aws: Aws, function: str, event: dict[str, Any], lines: int = 9) -> None:
-    """Prints the command as a user would type it, and the answer."""
-    print(f"$ invoke {function} '{json.dumps(event)}'")
-    show(aws.invoke(function, event)["text"], lines)
-
-
-def restore(aws: Aws, options: str = "") -> str:
-    """Runs the shell function of the runbook. Prints the plan and the end, and without options what the restore waits for."""
-    print(f"$ restore {options}".rstrip())
-    with aws.schedule():
-        printed = run_bash(aws, f"{runbook_functions(CLUSTER)}\nrestore {options}", typed=f"{CLUSTER}\n")
-    plan, _, progress = printed.partition("To restore, type the name of the cluster: ")
-    show(plan, 3 if options else 11)
-    print(f"To restore, type the name of the cluster: {CLUSTER}")
-    for time, what in re.findall(r"^(\d\d:\d\d:\d\d)$.*?^Now: (.*?)$", progress, re.MULTILINE | re.DOTALL):
-        if "," in what and not options:
-            show(f"{time} {what}", 1)
-    end = progress[progress.rindex("\nThe restore") :]
-    show(end, 1)
-    return re.findall(r"r-[0-9a-f]{12}", end)[0]
+def run(aws: Aws, line: str, code: int = 0) -> None:
+    """Prints a command and its whole output. The demo ends if the command has another exit code."""
+    print(f"$ etcd-backup {line}")
+    done = CommandWithOneOutput(aws, line.split(), aws.home, {"KOPS_STATE_STORE": STORE}).result()
+    print(done.stdout.rstrip())
+    if done.returncode != code:
+        sys.exit(f"The command has ended with {done.returncode}.")
 
 
 def main() -> None:
     aws = Aws()
     aws.reset()
+    aws.has_stack = False
     cluster = aws.cluster(CLUSTER)
-    store = cluster.write_control_files("my-kops-state")
-    aws.settings["STATE_STORE"] = store
+    cluster.write_control_files(STORE.removeprefix("s3://"))
+    cluster.write_spec(STORE, etcd=ETCD)
+    cluster.back_up_by_kops(STORE, etcd=ETCD)
 
-    scene("A kops cluster keeps its whole state in etcd, on EBS volumes. etcd-backup was deployed a minute ago.")
-    print("kops has made a backup already. So the plan of a restore works at once:")
-    invoke(aws, "restore", {"cluster": CLUSTER, "action": "plan"}, lines=3)
+    scene("A kops cluster has lost all its etcd volumes. Nothing was deployed, but kops made a backup 12 minutes ago.")
+    aws.advance(minutes=12)
+    cluster.lose_volumes()
+    before = aws.now
+    run(aws, f"restore {CLUSTER} --yes")
+    minutes = (aws.now - before) / timedelta(minutes=1)
 
-    scene("converge makes AWS take a snapshot of each volume every hour. Three days later, the audit finds nothing wrong.")
+    scene(f"That took {minutes:.0f} emulated minutes. Now the team deploys the stack, for snapshots, daily checks and weekly drills.")
+    aws.has_stack = True
+    aws.settings |= {"STATE_STORE": STORE, "DRILL_INTERVAL_DAYS": "7"}
     aws.invoke("converge", {})
     for _ in range(3):
         aws.advance(days=1)
-        cluster.back_up_by_kops(store)
+        cluster.back_up_by_kops(STORE, etcd=ETCD)
         aws.invoke("restore", SCHEDULED_EVENT)
-    invoke(aws, "audit", {})
+    aws.advance(minutes=7)
+    run(aws, "audit")
 
-    scene("The worst day: all etcd volumes are gone. The audit sends an alert, and says what to do.")
-    aws.advance(minutes=30)
-    cluster.back_up_by_kops(store)
-    aws.advance(minutes=12)
-    cluster.lose_volumes()
+    scene("A week later, a new rule of the organization forbids new volumes. The drill finds it, and the audit sends an alert.")
+    aws.advance(days=7)
+    cluster.back_up_by_kops(STORE, etcd=ETCD)
+    aws.fail("ec2", "CreateVolume", count=100, code="UnauthorizedOperation", status=403, message="Denied by a service control policy.")
+    aws.invoke("restore", SCHEDULED_EVENT)
     aws.messages.clear()
     aws.invoke("audit", {})
-    print(f"Subject: {aws.messages[-1]['subject']}")
-    show(aws.messages[-1]["message"].partition("\n\n")[2], 9)
+    [alert] = aws.messages
+    print(f"Subject: {alert['subject']}\n{alert['message'].rstrip()}")
 
-    scene("One command restores the cluster, from the backup that kops made 12 minutes ago.")
-    before = aws.now
-    restore(aws)
-    print(f"It took {(aws.now - before) / timedelta(minutes=1):.0f} minutes on the emulated AWS. No node except the masters was replaced.")
-
-    aws.advance(days=1)
-    cluster.back_up_by_kops(store)
-    scene("The next day, somebody restores old data by mistake.")
-    mistake = restore(aws, f"""'"at":"{aws.now - timedelta(days=3):%Y-%m-%dT%H:%M:%SZ}"'""")
-    scene("There is a way back: the id of this restore stands for the data that it has replaced.")
-    restore(aws, f"""'"backup":"{mistake}"'""")
-    print("The cluster has the data that it had when the wrong restore stopped its masters.")
-
-    aws.advance(hours=1)
-    cluster.back_up_by_kops(store)
-    put_on(aws, cluster, {f"main/{name}": kubernetes_objects("after") for name in "abc"})
-    aws.advance(hours=1)
-    cluster.back_up_by_kops(store)
-    scene("Somebody deletes the namespace shop. For that, nobody has to restore the whole cluster.")
-    invoke(aws, "undelete", {"cluster": CLUSTER, "namespace": "shop"})
-    print("The answer ends with the commands to paste. They show these objects first, and then create them in the running cluster.")
-
-    print("\nDeploy it to your account: docs/deploy.md. Restore a cluster: docs/runbook.md.")
+    print("\nRestore a cluster: docs/runbook.md. Deploy the stack: docs/deploy.md.")
+    aws.reset()
 
 
 if __name__ == "__main__":

@@ -9,9 +9,10 @@ import subprocess
 
 import pytest
 
-from bash import blocks, run_bash, runbook_functions
+from bash import blocks, run_bash
 from function import ROOT
 from images import kubernetes_objects, put_on
+from restore_helpers import changes, resources
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
 ALL_BLOCKS = [block for page in PAGES for block in blocks(page)]
@@ -53,9 +54,9 @@ def test_every_block_can_be_pasted_on_macos():
         assert not re.search(r"%N|\bsed .*\\[sSwWb+?|]|\b(tac|timeout|sha256sum) ", block.replace("-timeout", "")), block
 
 
-def test_all_copies_of_invoke_are_the_same():
-    first, *others = re.findall(r"^invoke\(\) \{.*?^\}", "".join(ALL_BLOCKS), re.MULTILINE | re.DOTALL)
-    assert {*others} == {first}
+def test_the_reference_has_the_help_of_the_command(aws):
+    [part] = re.findall(r"^<!-- Begin of .*?\n(.*)^<!-- End of ", (ROOT / "docs/reference.md").read_text(), re.MULTILINE | re.DOTALL)
+    assert part and part == aws.command("help-markdown").stdout, "run `make reference`"
 
 
 @pytest.fixture
@@ -66,15 +67,28 @@ def cluster(aws):
     return cluster
 
 
-def test_the_first_plans_work_right_after_the_deployment(aws, cluster, shell):
+def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, cluster, shell):
+    aws.has_stack = False
+    install, first_commands = blocks("README.md", "Get the command")
+    assert 'name = "etcd-backup"' in (ROOT / install.split()[-1] / "Cargo.toml").read_text()
+    audit, plan = run_bash(aws, first_commands, shell).split("Plan r-")
+    assert cluster.name in audit and "by kops" in plan
+    assert not changes(aws)
+
+
+def test_the_first_steps_work_right_after_the_deployment(aws, cluster, shell):
     aws.invoke("converge", {})
-    invoke, *first_plans = blocks("docs/deploy.md", "Look at the first plans")
-    pasted = first_plans + blocks("docs/deploy.md", "Take a backup now")
-    audit, restore, converge, backup = [run_bash(aws, invoke + block, shell) for block in pasted]
-    assert audit.startswith("OK") and cluster.name in audit
-    assert restore.startswith("Plan r-")
-    assert converge == "Nothing to change.\n"
-    assert re.search(r"main/a: (snap-\w+)", backup)[1] in aws.ec2.snapshots
+    before = resources(aws)
+    look, drill = [run_bash(aws, f"set -e\n{block}", shell) for block in blocks("docs/deploy.md", "Take the first steps")]
+    assert look.startswith("Nothing to change.\n") and cluster.name in look
+    assert "has passed" in drill and resources(aws) == before
+    backup = run_bash(aws, *blocks("docs/deploy.md", "Take a backup now"), shell)
+    assert re.search(r"main/a\W+(snap-\w+)", backup)[1] in aws.ec2.snapshots
+
+
+def test_an_event_is_sent_with_the_aws_cli(aws, cluster, shell):
+    answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, *blocks("docs/reference.md", "Events"), shell))
+    assert answer["stage"] == "planned"
 
 
 def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
@@ -82,8 +96,8 @@ def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
     policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
     policy.tags.clear()
     policy.state = "DISABLED"
-    plan, hand_over = [runbook_functions("") + block for block in blocks("docs/migrate-from-terraform.md")]
-    assert "DISABLED → ENABLED" in run_bash(aws, plan, shell)
+    plan, hand_over = blocks("docs/migrate-from-terraform.md")
+    assert "DISABLED → ENABLED" in run_bash(aws, f"{plan}[ $? = 3 ]", shell)
     with pytest.raises(subprocess.CalledProcessError):
         run_bash(aws, "terraform() { false; }\n" + hand_over, shell)
     assert policy.state == "DISABLED"
@@ -106,15 +120,12 @@ kubectl() {{
 
 
 def test_the_commands_for_smaller_problems(aws, cluster, shell):
-    audit, etcdctl, free_space, list_files = blocks("docs/problems.md")
-    audit, freed, files = [
-        run_bash(aws, runbook_functions(cluster.name) + KOPS_AND_KUBECTL + block, shell)
-        for block in (audit, etcdctl + free_space, list_files)
-    ]
-    assert "CRITICAL policy_missing" in audit
-    in_pod = r"exec pod/etcd-manager-main-i-0new -- /opt/etcd-v3\.6\.5/etcdctl .* --key /rootfs/\S+ (.*)"
+    etcdctl, free_space, restore_locally = blocks("docs/problems.md")
+    freed = run_bash(aws, KOPS_AND_KUBECTL + etcdctl + free_space, shell)
+    in_pod = r"exec pod/etcd-manager-main-i-0new -- /opt/etcd-v3\.6\.5/usr/local/bin/etcdctl .* --key /rootfs/\S+ (.*)"
     assert re.findall(in_pod, freed) == ["compact 389", "defrag --cluster --command-timeout 60s", "alarm disarm"]
-    assert re.findall(r"/control/(.*)", files) == ["etcd-cluster-created", "etcd-cluster-spec"]
+    del aws.settings["STATE_STORE"]
+    assert "by kops" in run_bash(aws, restore_locally, shell)
 
 
 def test_deleted_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp_path, monkeypatch):

@@ -1,78 +1,91 @@
-"""Tests the shell functions with which people restore clusters."""
+"""Follows docs/runbook.md as it is printed. test_command.py tests the command itself."""
 
+import json
 import re
-from pathlib import Path
 
-from bash import blocks, run_bash, runbook_functions
+import pytest
+
+from bash import blocks, run_bash
+from function import ROOT
+from restore_helpers import changes, when_first
 from restore_rules import assert_runs_on
 
+RUNBOOK = "docs/runbook.md"
+[PREPARE] = blocks(RUNBOOK, "1. Prepare")
+RESTORE, RESTORE_OLDER = [PREPARE + block for block in blocks(RUNBOOK, "2. Restore")]
+AUDIT, WATCH = [f"{PREPARE}{line}\n" for line in re.findall(r"`(etcd-backup .*?)`", (ROOT / RUNBOOK).read_text())]
+TYPED = "k8s.mycompany.tld\n"
 
-def test_restore_shows_a_plan_and_the_progress(aws, tmp_path, shell):
-    cluster = aws.cluster()
-    older = cluster.back_up()["main/c"]
-    before_the_mistake = f"{aws.now:%FT%TZ}"
-    aws.advance(hours=1)
-    cluster.back_up()
-    functions = "".join(blocks("docs/runbook.md", "1. Set up your shell"))
-    restore, restore_older, follow = blocks("docs/runbook.md", "2. Restore")
 
-    restore_older = restore_older.replace("2026-11-21T06:04:11Z", before_the_mistake)
-    refused = run_bash(aws, f"{functions}{restore_older}true", shell, typed="yes\n")
-    assert older in refused and "Nothing has been changed." in refused
-    assert not [call for call in aws.calls if call.operation == "CreateVolume"]
+@pytest.fixture
+def cluster(aws):
+    """A cluster of which only kops has made a backup."""
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    return cluster
 
-    functions = _lose_calls(tmp_path, "3|5|7|9|[1-9][13579]") + functions
-    with aws.schedule():
-        printed = run_bash(aws, functions + restore, shell, typed=f"{cluster.name}\n")
-    assert "Trying again." in printed
-    progress = re.findall("^Now: .*", printed, re.MULTILINE)
-    assert 4 < len(progress) < 12
-    assert any("Those in eu-west-2a, eu-west-2b, eu-west-2c usually follow within 5 minutes" in line for line in progress)
-    assert re.search(r"^Plan r-.*^To restore, type", printed, re.MULTILINE | re.DOTALL)
-    restore_id = re.search(r"The restore (r-\w+) of \S+ is done", printed)[1]
+
+def last_command_in(text):
+    return re.findall(r"^ *(etcd-backup .*)$", text, re.MULTILINE)[-1]
+
+
+def test_the_runbook_fits_on_one_screen():
+    assert len((ROOT / RUNBOOK).read_text().splitlines()) <= 40
+
+
+def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
+    aws.has_stack = False
+    aws.allow("etcd-backup", [json.loads(*blocks("docs/security-and-costs.md", "Run without a stack", "json"))])
+    store = aws.settings["STATE_STORE"]
+    before_the_mistake = cluster.back_up_by_kops(store)
+    aws.advance(hours=7)
+    newest = cluster.back_up_by_kops(store)
+    cluster.lose_volumes()
+
+    assert cluster.name in run_bash(aws, f"{AUDIT}[ $? = 3 ]", shell)
+    refused = run_bash(aws, f"{RESTORE_OLDER}[ $? = 1 ]", shell, typed="yes\n")
+    assert before_the_mistake in refused and not changes(aws)
+
+    printed = run_bash(aws, RESTORE, shell, typed=TYPED)
+    assert newest in printed and " is done" in printed
     assert_runs_on(aws, cluster, {})
 
-    again = run_bash(aws, functions + follow.replace("r-1f2e3d4c5b6a", restore_id), shell)
-    assert f"The restore {restore_id} of {cluster.name} is done." in again
+
+def test_the_last_step_is_the_way_back(aws, cluster):
+    aws.has_stack = False
+    [old] = cluster.volumes.values()
+    printed = run_bash(aws, RESTORE, typed=TYPED)
+    [snapshot] = [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id == old]
+    aws.advance(minutes=10)
+    plan = run_bash(aws, last_command_in(printed))
+    done = run_bash(aws, last_command_in(plan))
+    assert " is done" in done and snapshot in done
+    assert_runs_on(aws, cluster, {})
+
+
+def test_a_restore_of_the_stack_is_shown_although_answers_get_lost(aws, cluster):
+    when_first(aws, "StartSnapshot", lambda: aws.fail("lambda", "Invoke", count=3, code="ServiceException", status=500))
+    with aws.schedule():
+        printed = run_bash(aws, RESTORE, typed=TYPED)
+    [done] = re.findall(r"The restore r-\w+ of \S+ is done", printed)
+    assert_runs_on(aws, cluster, {})
+    assert done in run_bash(aws, WATCH)
 
 
 def test_a_plan_that_takes_long_is_shown(aws):
-    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
-    cluster.back_up()
+    aws.cluster(masters=1, etcd_clusters=("main",)).back_up()
     aws.fail("ebs", "GetSnapshotBlock", count=100, code="RequestThrottledException")
-    with aws.schedule():
-        printed = run_bash(aws, f"{runbook_functions(cluster.name)}\nrestore || true", typed="\n")
-    assert re.search(r"^Plan r-.*Nothing has been changed", printed, re.MULTILINE | re.DOTALL)
+    assert "Plan r-" in run_bash(aws, f"{RESTORE}[ $? = 1 ]", typed="\n")
 
 
-def test_a_failure_is_shown_although_the_restore_waits_for_the_same(aws):
-    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
-    cluster.back_up()
+def test_a_failure_is_shown_although_the_restore_waits_for_the_same(aws, cluster):
     aws.fail("ec2", "CreateVolume", count=120, code="InsufficientVolumeCapacity", status=500)
     with aws.schedule():
-        printed = run_bash(aws, f"{runbook_functions(cluster.name)}\nrestore", typed=f"{cluster.name}\n")
+        printed = run_bash(aws, f"{RESTORE.rstrip()} --yes 2>&1")
     assert 0 < printed.count("InsufficientVolumeCapacity") < 3
 
 
-def test_a_restore_that_has_not_begun_is_no_success(aws, tmp_path):
-    cluster = aws.cluster()
-    cluster.back_up()
-    functions = _lose_calls(tmp_path, "2") + runbook_functions(cluster.name)
-    printed = run_bash(aws, f"{functions}\nrestore || echo failed", typed=f"{cluster.name}\n")
-    assert printed.endswith("The restore has not begun. Run restore again.\nfailed\n")
-
-
-def _lose_calls(folder: Path, pattern: str) -> str:
-    """A shell function `aws` that gets no answer to the calls whose numbers match."""
-    count = folder / "calls"
-    return f'''
-aws() {{
-  echo >> {count}
-  case $(($(wc -l < {count}))) in {pattern}) ;; *) call aws "$@" ;; esac
-}}
-'''
-
-
-def test_an_error_is_shown(aws):
-    printed = run_bash(aws, f"{runbook_functions('typo')}\nrestore || true")
-    assert printed.startswith("ClusterNotFound: There is no etcd volume and no backup of typo")
+def test_a_restore_that_has_not_begun_is_no_success(aws, cluster):
+    when_first(aws, "PutItem", lambda: aws.fail("lambda", "Invoke", count=10_000, code="ServiceException", status=500))
+    assert "Plan r-" in run_bash(aws, f"{RESTORE}[ $? = 1 ]", typed=TYPED)
+    assert not changes(aws)
