@@ -61,7 +61,7 @@ reference: ## Write the help of the command to docs/reference.md
 package: .venv-sam/installed ## Build the archive of a release, dist/etcd-backup.tar.gz
 	@# These are large, and nothing else needs them.
 	.venv-sam/bin/python -m pip install --quiet --disable-pip-version-check cargo-lambda==1.9.2 ziglang==0.17.1
-	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip
+	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip $(FUNCTIONS:%=--bin %)
 	$(SAM_ENVIRONMENT) python deployment/package.py
 
 .PHONY: clean

@@ -3,6 +3,7 @@
 The command and the functions are real, and call AWS over HTTP. Only AWS, the masters and the time are emulated.
 """
 
+import json
 import sys
 from datetime import timedelta
 from typing import Any
@@ -41,6 +42,9 @@ def main() -> None:
     aws.has_stack = False
     cluster = aws.cluster(CLUSTER)
     cluster.write_control_files(STORE.removeprefix("s3://"))
+    for name in ("main", "events"):
+        spec = json.dumps({"memberCount": 3, "etcdVersion": ETCD})
+        aws.boto("s3").put_object(**cluster.file_in(STORE, f"backups/etcd/{name}/control/etcd-cluster-spec"), Body=spec)
     cluster.write_spec(STORE, etcd=ETCD)
     cluster.back_up_by_kops(STORE, etcd=ETCD)
 
