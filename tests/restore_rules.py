@@ -94,7 +94,7 @@ def run_commands(aws: Any, message: str, beginning: str = "aws ") -> str:
     """
     commands = re.findall(f"^(?:{beginning}).*", message, re.MULTILINE)
     assert commands, message
-    commands = [f"{{ {line}\n}} 2>&1 || [[ $? = [13] ]]" if line.startswith("etcd-backup ") else line for line in commands]
+    commands = [f"{{ {line}\n}} 2>&1 || [[ $? = [13] ]]" if "etcd-backup " in line else line for line in commands]
     printed = run_bash(aws, "\n".join(["set -e", 'kubectl() { echo "$@"; }', *commands]))
     return printed
 

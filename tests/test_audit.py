@@ -45,7 +45,8 @@ def test_a_healthy_cluster(aws, backed_up):
     [cluster] = audit.pop("clusters")
     assert cluster.pop("latest_backup") > "2026-12-09T06:"
     assert cluster.pop("backups") >= 3 * 38
-    assert cluster == {"cluster": backed_up.name, "volumes": 6}
+    assert cluster.pop("oldest_backup") < "2026-11-27"
+    assert cluster == {"cluster": backed_up.name, "volumes": 6, "restorable": True, "last_drill": None}
     assert len(audit.pop("text").splitlines()) < 5
     assert audit.pop("audited_at").startswith("2026-12-09T07:30")
     assert audit == {
@@ -151,7 +152,7 @@ def test_the_printed_commands_help_if_there_has_never_been_a_policy(aws):
     aws.advance(days=3)
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["not_restorable", "policy_missing", "snapshot_missing"]
-    run_commands(aws, audit["text"], "invoke ")
+    run_commands(aws, audit["text"], "etcd-backup ")
     aws.advance(minutes=5)
     assert kinds(aws.invoke("audit", {})) == []
 
@@ -235,8 +236,8 @@ def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer,
     audit = aws.invoke("audit", {})
     [finding] = audit["findings"]
     assert (finding["kind"], finding["severity"]) == ("not_restorable", severity)
-    checked_again = run_commands(aws, audit["text"].partition("check it again")[2], "invoke ")
-    assert checked_again.startswith("NoBackup: " if newer == "forbidden" else "Plan r-")
+    checked_again = run_commands(aws, audit["text"].partition("check it again")[2], "etcd-backup ")
+    assert re.search("^Error: .* no good backup" if newer == "forbidden" else "^Plan r-", checked_again, re.MULTILINE)
 
 
 def test_a_master_that_has_lost_both_volumes_is_named(aws, backed_up):
@@ -251,13 +252,17 @@ def test_a_master_that_has_lost_both_volumes_is_named(aws, backed_up):
     assert master not in backed_up.masters
 
 
-def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, backed_up):
+@pytest.mark.parametrize("has_masters", [False, True], ids=["without masters", "with masters"])
+def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, backed_up, has_masters):
+    """Afterwards it counts as deleted on purpose, unless it still has masters."""
     backed_up.lose_volumes()
     assert invoke_offered(aws, aws.invoke("audit", {})["text"])["stage"] == "planned"
+    if not has_masters:
+        aws.autoscaling.autoscaling_groups.clear()
     for days in range(5):
-        audit = aws.invoke("audit", {})
-        assert kinds(audit) == (["volume_missing"] if days < 4 else [])
-        assert (audit["orphaned_snapshots"]["count"] == 0) == (days < 4)
+        audit, is_lost = aws.invoke("audit", {}), has_masters or days < 4
+        assert kinds(audit) == (["volume_missing"] if is_lost else [])
+        assert (audit["orphaned_snapshots"]["count"] == 0) == is_lost
         aws.advance(days=1)
 
 
@@ -303,9 +308,9 @@ def test_another_policy_that_takes_all_snapshots_is_enough(aws):
         aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
     audit = aws.invoke("audit", {})
     assert "snapshot_missing" in kinds(audit)
-    run_commands(aws, audit["text"], "aws |invoke ")
+    run_commands(aws, audit["text"], "aws |etcd-backup ")
     assert len(aws.boto("dlm").get_lifecycle_policies()["Policies"]) == 1
-    run_commands(aws, aws.invoke("audit", {})["text"], "invoke converge")
+    run_commands(aws, aws.invoke("audit", {})["text"], "etcd-backup converge")
     aws.advance(minutes=5)
     assert kinds(aws.invoke("audit", {})) == []
 

@@ -3,18 +3,17 @@
     SEEDS=20 .venv/bin/python -m pytest -n 2 tests/test_audit_random.py
 """
 
-import json
 import os
 import random
 import re
-import shlex
 from datetime import datetime, timedelta
 
 import pytest
 
 from conftest import SCHEDULED_EVENT
 from images import put_on, replaced_image
-from restore_rules import run_commands
+from restore_helpers import carry_out
+from restore_rules import invoke_offered, run_commands
 
 DAYS = 60
 
@@ -95,8 +94,7 @@ class Day:
 
     def found(self):
         """The findings, with the member if there is one."""
-        for _ in self.clusters:  # each invocation checks one cluster
-            self.aws.invoke("restore", SCHEDULED_EVENT)
+        self.aws.invoke("restore", SCHEDULED_EVENT)
         self.audit = self.aws.invoke("audit", {})
         findings = self.audit["findings"]
         places = [f"{found['etcd_cluster']}/{found['member']}" if "member" in found else None for found in findings]
@@ -110,12 +108,8 @@ class Day:
             self.aws.advance(minutes=5)
         if "aws ec2 " in text:
             run_commands(self.aws, text)
-        elif event := re.search(r"^\s*invoke restore (.*)", text, re.MULTILINE):
-            event = json.loads(shlex.split(event[1])[0])
-            if event.get("action") == "plan":
-                assert self.aws.plan_and_restore(event)["stage"] == "done"
-            else:
-                assert event["action"] == "backup"
+        elif command := re.search("^etcd-backup restore .*", text, re.MULTILINE):
+            assert carry_out(self.aws, invoke_offered(self.aws, command[0]))["stage"] == "done"
 
 
 def delete_old_snapshots(aws):

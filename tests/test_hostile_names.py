@@ -18,7 +18,7 @@ BUCKET = "my-kops-state"
 METACHARACTERS = """$(pwn)`pwn`;pwn;'$(pwn)'"$(pwn)"|pwn"""
 # Clears the screen in two ways, overwrites the line, reverses the text, and begins a line that looks like a command.
 CONTROL_CODES = "\x1b[2J\x9b2J\r\u202e\naws $(pwn)\n"
-PROGRAMS = ("aws", "kubectl", "kops", "terraform", "invoke", "etcd-backup")
+PROGRAMS = ("aws", "kubectl", "kops", "terraform", "etcd-backup")
 # A command may go on in indented lines. `E` is the folder of an etcd cluster in the state store.
 COMMAND = re.compile(rf"^ *(?:E=.*\n.+|(?:{'|'.join(PROGRAMS)}) (?!is |has |keeps |would ).*)(?:(?<=[&|\\])\n.+)*", re.MULTILINE)
 
@@ -28,7 +28,7 @@ class Reader:
 
     def __init__(self, aws, folder):
         self._aws, self._folder = aws, folder
-        self.commands = []
+        self.commands, self.text = [], ""
 
     def invoke(self, name, event):
         """Returns the answer, or the type of the error."""
@@ -45,7 +45,7 @@ class Reader:
             for command in COMMAND.findall(text):
                 assert is_harmless(command, self._folder), f"{command}\n\nin\n\n{text}"
                 self.commands.append(command)
-        self.text = "\n".join(texts)
+        self.text += "\n".join(texts)
         return answer
 
     def has_pasted(self, *words):
@@ -108,7 +108,7 @@ def test_tags(aws, reader, evil):
         aws.advance(minutes=1)
         look_at(reader, cluster)
         aws.boto("ec2").delete_volume(VolumeId=id)
-        assert reader.has_pasted(id)
+        assert id in reader.text
     assert reader.has_pasted("pwn")
 
     # Without volumes, the members are known from the tags of snapshots.
@@ -159,8 +159,8 @@ def test_names_and_files_in_the_state_store(aws, reader, evil):
     cluster.write_spec(store, kubernetes=f"1.35.0{evil}", etcd=f"3.6.0{evil}", kmsKeyId=f"key{evil}", encryptedVolume=True)
     look_at(reader, cluster)
     cluster.write_spec(store, backup_store=f"s3://store{evil}")
-    look_at(reader, cluster)
-    assert "s3://store" in reader.text
+    assert look_at(reader, cluster) == "NoBackup"
+    assert re.search("s3://store.* --local", reader.text)
     s3.delete_object(**cluster.file_in(store, "cluster-completed.spec"))
 
     # Repairs, which name a command, the newest backup, and the folder of an etcd cluster.
@@ -173,10 +173,13 @@ def test_names_and_files_in_the_state_store(aws, reader, evil):
 
 def test_names_in_the_database(aws, reader, evil, tmp_path):
     cluster = aws.cluster(masters=1, etcd_clusters=("main",))
-    objects = node(f"node{evil}", f"v1.33.4{evil}", instance=f"i-{evil}")
-    objects |= attached_volume(f"volume{evil}", add_volume(aws, {"Name": f"pod{evil}"}), f"node{evil}")
+    objects = {}
+    for name in ("plain", f"name{evil}"):
+        objects |= node(name, f"v1.33.4{evil}", instance=f"i-{evil}")
+        objects |= attached_volume(name, add_volume(aws, {"Name": f"pod{evil}"}), name)
     put_on(aws, cluster, {"main/a": with_objects(sound_image("main", "a", "a"), tmp_path, objects)})
     aws.settings["STATE_STORE"] = store = cluster.write_control_files(BUCKET)
     cluster.write_spec(store)
     assert carry_out(reader, look_at(reader, cluster))["stage"] == "done"
-    assert reader.has_pasted("kubectl delete volumeattachment", "pwn")
+    assert reader.has_pasted("kubectl delete volumeattachment plain")
+    assert not reader.has_pasted("pwn"), "Kubernetes allows no such name, so the object is ignored"

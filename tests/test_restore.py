@@ -250,7 +250,7 @@ def test_another_key_helps_if_that_of_the_old_volumes_is_gone(aws):
     cluster.lose_volumes()
     aws.unusable_keys = {"key-1"}
     problem = problem_of(aws, {"cluster": cluster.name})
-    assert "kms_key_id" in problem
+    assert "--kms-key" in problem
     aws.boto("kms").list_aliases()  # moto creates the keys of AWS now
     assert invoke_offered(aws, problem)["stage"] == "planned"
     key = aws.boto("kms").create_key()["KeyMetadata"]

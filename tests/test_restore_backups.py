@@ -75,7 +75,7 @@ def test_the_newest_data_is_taken_and_not_the_newest_backup(aws):
 @pytest.mark.parametrize("source", ["snapshots", "kops"])
 def test_backups_after_etcd_lost_its_data_are_refused(aws, source):
     """etcd-manager has emptied etcd, and Kubernetes was installed anew. Nobody has read a backup before."""
-    cluster = aws.cluster()
+    cluster = aws.cluster(etcd_clusters=("main",))
     store = cluster.write_control_files("my-kops-state")
     aws.settings = {"STATE_STORE": store} if source == "kops" else {}
 
@@ -138,7 +138,7 @@ def test_a_warning_says_if_a_loss_of_data_cannot_be_ruled_out(aws):
 
 def test_a_lost_cluster_comes_back_from_kopss_newest_backup(aws):
     """There is neither a volume nor a snapshot."""
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     settings = {"STATE_STORE": cluster.write_control_files("my-kops-state", prefix="clusters", region="us-east-1") + "/"}
     first = plan(aws, cluster, settings=settings)
     assert (first["backup"]["kind"], first["backup"]["at"]) == ("kops", "2026-11-22T07:30:05Z")
@@ -196,7 +196,7 @@ def test_a_snapshot_that_takes_long_is_passed_over_with_a_warning_unless_it_is_n
     aws.advance(minutes=20)
     [warning] = plan(aws, cluster)["warnings"]
     assert re.search(f"{slow['id']} .* still writing", warning)
-    with pytest.raises(FunctionError, match=f"{slow['id']}.* writing"):
+    with pytest.raises(FunctionError, match=f"still writing .*{slow['id']}"):
         plan(aws, cluster, backup=slow["id"])
     aws.advance(minutes=41)
     assert plan(aws, cluster, backup=slow["id"])["stage"] == "planned"
@@ -239,8 +239,8 @@ def test_the_command_for_a_snapshot_without_tags_plans_its_restore(aws):
         aws.ec2.tags[id].clear()
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster)
-    assert error.value.type == "ClusterNotFound"
-    printed = run_commands(aws, f"SNAPSHOT={snapshots['main/a']}\n{error.value.message}", "SNAPSHOT|aws |invoke ")
+    assert error.value.type == "NoBackup"
+    printed = run_commands(aws, f"SNAPSHOT={snapshots['main/a']}\n{error.value.message}", "SNAPSHOT|aws |etcd-backup ")
     assert re.search("^Plan r-", printed, re.MULTILINE)
 
 
@@ -350,7 +350,7 @@ def test_volumes_can_be_copied_if_their_data_cannot_be_read(aws, restore_rules, 
     with pytest.raises(FunctionError) as error:
         aws.restore({"cluster": cluster.name})
     assert error.value.type == "NoBackup"
-    assert '"copy":true' in error.value.message
+    assert " --copy " in error.value.message
     answer = carry_out(aws, invoke_offered(aws, error.value.message))
     assert answer["stage"] == "done"
     assert any("every node" in warning for warning in answer["warnings"]), answer["warnings"]

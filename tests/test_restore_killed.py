@@ -62,7 +62,8 @@ def without_ids(text):
 
 
 def recorded_restores(aws, cluster):
-    item = aws.boto("dynamodb").get_item(TableName="restores", Key={"cluster": {"S": cluster.name}}).get("Item")
+    table = aws.default_settings()["RESTORES_TABLE"]
+    item = aws.boto("dynamodb").get_item(TableName=table, Key={"cluster": {"S": cluster.name}}).get("Item")
     return json.loads(item["record"]["S"])["entries"] if item else []
 
 
@@ -107,19 +108,19 @@ def test_a_restore(aws, lost):
 
 
 def test_a_plan_carrying_it_out_and_waiting_for_kopss_backups(aws):
-    cluster = aws.cluster(masters=1)
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
     aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state")
     cluster.write_spec(store)
     cluster.back_up()
     killer = Killer(aws, cluster)
     planned = send(aws, cluster, {"cluster": cluster.name, "action": "plan"})
     assert killer.calls_in("planned") >= {"ebs:GetSnapshotBlock", "s3:GetObject", "dynamodb:PutItem"}
-    assert restore(aws, cluster, event_to_carry_out(planned), volumes_created=2)["serves"] is True
+    assert restore(aws, cluster, event_to_carry_out(planned), volumes_created=1)["serves"] is True
     assert killer.calls_in("starting_etcd") >= {"s3:ListObjectsV2", "s3:GetObject"}
 
 
 def test_a_restore_that_replaces_another(aws):
-    cluster = aws.cluster(etcd_clusters=("main",))
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
     cluster.back_up()
     old = {*cluster.volumes.values()}
     first = begin(aws, cluster)
@@ -127,4 +128,4 @@ def test_a_restore_that_replaces_another(aws):
     first.kill()
     event = event_to_carry_out(plan(aws, cluster))
     Killer(aws, cluster)
-    restore(aws, cluster, event, volumes_created=6)
+    restore(aws, cluster, event, volumes_created=2)

@@ -61,7 +61,7 @@ def test_a_name_alone_only_plans_if_a_volume_of_main_is_left(aws, removed):
     assert (answer["stage"], changes(aws)) == ("planned", [])
     assert volumes_of(answer, "old_volume_id")["main/c"] == left
     assert f"has not begun, because the cluster still has the volume {left}" in answer["text"]
-    [command] = re.findall(f'^invoke .*"restore_id":"{answer["restore_id"]}".*', answer["text"], re.MULTILINE)
+    [command] = re.findall(f'^etcd-backup restore .* --id {answer["restore_id"]} --yes.*', answer["text"], re.MULTILINE)
     assert_runs_on(aws, cluster, volumes_of(invoke_offered(aws, command)))
 
 

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
 
 @pytest.mark.parametrize("outcome", ["error", "vanished"])
 def test_a_volume_that_fails_is_created_again(aws, outcome):
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     old = cluster.volumes
     aws.next_volumes = ["available", outcome]
@@ -78,7 +78,7 @@ def test_a_new_volume_that_is_lost_is_created_again_for_a_new_master(aws):
 
 
 def test_a_blank_volume_that_kops_creates_during_a_restore_is_reported(aws, restore_rules):
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     cluster.lose_volumes()
     aws.after_each_call.append(lambda call: call.operation == "CreateVolume" and cluster.update_by_kops())
@@ -92,7 +92,7 @@ def test_a_blank_volume_that_kops_creates_during_a_restore_is_reported(aws, rest
 
 
 def test_kops_update_during_a_restore_does_no_harm(aws):
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     aws.after_each_call.append(lambda call: cluster.update_by_kops())
     answer = aws.plan_and_restore({"cluster": cluster.name})
@@ -108,7 +108,7 @@ def test_a_volume_is_created_without_initialization_rate_if_the_quota_is_used_up
 
 
 def test_a_restore_works_if_ec2_shows_changes_late(aws):
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     aws.reads_lag_seconds = 12
     answer = aws.plan_and_restore({"cluster": cluster.name})
@@ -141,7 +141,7 @@ CALLS = [
 
 @pytest.mark.parametrize("failure", ["lost answers", "throttling", "a long outage"])
 def test_temporary_failures_only_delay_a_restore(aws, failure):
-    cluster = aws.cluster()
+    cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
     for service, operation in CALLS:
         match failure:
@@ -178,12 +178,12 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
         aws.invoke("restore", event)
     in_order = ["StartSnapshot", "PutSnapshotBlock", "CompleteSnapshot", "CreateVolume", "CreateTags", "DeleteTags"]
     for operation in [*in_order, "TerminateInstances"]:
-        # The function tries the volume with an initialization rate, and then without. It terminates after a dry run.
-        pattern = deny(operation, count=2 if operation in ("CreateVolume", "TerminateInstances") else 1)
+        # The function tries the volume with an initialization rate, and then without. It terminates after two dry runs.
+        pattern = deny(operation, count={"CreateVolume": 2, "TerminateInstances": 3}.get(operation, 1))
         problem = problem_of(aws, event)
         assert re.search(pattern, problem)
         if operation == "CreateVolume":
-            assert "kms_key_id" in problem, "the organization may forbid unencrypted volumes"
+            assert "--kms-key" in problem, "the organization may forbid unencrypted volumes"
     assert aws.restore(event)["stage"] == "done"
 
 
@@ -289,8 +289,8 @@ def test_a_refusal_changes_nothing(aws, arrange, event, error, message):
     assert refused.value.type == error
     # What was found in the backups is remembered.
     assert {call.operation for call in writes(aws)} <= {"UpdateItem"}
-    if re.search("^invoke ", refused.value.message, re.MULTILINE):
-        run_commands(aws, refused.value.message, "invoke ")
+    if re.search("^etcd-backup ", refused.value.message, re.MULTILINE):
+        run_commands(aws, refused.value.message, "etcd-backup ")
 
 
 def attach_second_volume(aws, cluster):
@@ -359,7 +359,7 @@ def assert_kops_has_nothing_to_do(aws, cluster):
     ],
 )
 def test_the_command_in_the_message_solves_the_problem(aws, arrange, error):
-    cluster, neighbour = aws.cluster(), aws.cluster(NEIGHBOUR, masters=1)
+    cluster, neighbour = aws.cluster(masters=1), aws.cluster(NEIGHBOUR, masters=1)
     cluster.back_up()
     volumes, masters = neighbour.volumes, neighbour.masters
     tags = {id: dict(aws.ec2.tags[id]) for id in volumes.values()}

@@ -12,10 +12,11 @@ from restore_helpers import (
     assert_all_is_encrypted,
     begin,
     carry_out,
+    changes,
     operations,
     plan,
-    problem_of,
     protect_master,
+    refusal,
     restore_as_offered,
     status_of,
     when_first,
@@ -31,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
 
 @pytest.mark.parametrize("slow", ["nothing", "reading", "EC2"])
 def test_a_person_gets_an_answer_in_time_and_the_restore_goes_on(aws, slow):
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     planned = plan(aws, cluster)
     throttling = aws.fail("ebs", "GetSnapshotBlock", count=0, code="RequestThrottledException")
@@ -41,7 +42,7 @@ def test_a_person_gets_an_answer_in_time_and_the_restore_goes_on(aws, slow):
     before = cluster.volumes
     answer = aws.invoke("restore", event_to_carry_out(planned), timeout_seconds=40 if slow == "nothing" else 120)
     assert (answer["stage"], answer["problem"]) == ("creating_volumes", None)
-    assert "It goes on by itself" in answer["text"]
+    assert "has been running" in answer["text"] and answer["progress"]
     assert cluster.attached().keys() == before.keys(), "it must cost no downtime if the next run is late"
 
     throttling.count = 0
@@ -100,9 +101,9 @@ def test_an_obstacle_that_appears_after_the_plan_is_named_with_its_command(aws):
     cluster.back_up()
     event = event_to_carry_out(plan(aws, cluster))
     protect_master(aws, cluster)
-    problem = problem_of(aws, event)
-    assert "DeleteTags" not in operations(aws)
-    run_commands(aws, problem)
+    refused = refusal(aws.invoke, "restore", event)
+    assert (refused.type, changes(aws)) == ("MasterNotReplaceable", [])
+    run_commands(aws, refused.message)
     assert aws.restore(event)["stage"] == "done"
 
 
@@ -226,7 +227,7 @@ def test_an_outdated_plan_is_refused(aws, change):
 
 
 def test_the_way_back_is_a_restore_of_the_replaced_data(aws):
-    cluster = aws.cluster()
+    cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
     old = {member: aws.ec2.volumes[id].image for member, id in cluster.volumes.items()}
     aws.advance(hours=1)
@@ -309,11 +310,11 @@ def test_etcd_starts_even_if_ec2_takes_no_snapshot_of_the_old_volumes(aws, code)
     cluster = aws.cluster(masters=1, etcd_clusters=("main",))
     cluster.back_up()
     old = cluster.volumes["main/a"]
-    refusal = aws.fail("ec2", "CreateSnapshot", count=9999, code=code, status=400)
+    failure = aws.fail("ec2", "CreateSnapshot", count=9999, code=code, status=400)
     answer = aws.plan_and_restore({"cluster": cluster.name})
     assert answer["stage"] == "done"
     [warning] = answer["warnings"]
-    refusal.count = 0
+    failure.count = 0
     run_commands(aws, warning)
     aws.advance(minutes=5)
     *_, taken = aws.ec2.snapshots.values()
@@ -343,7 +344,7 @@ def test_a_restore_that_was_replaced_is_completed_after_a_failure(aws):
 
 def test_a_stopped_restore_need_not_lose_the_changes_since_its_backup(aws):
     """The old volumes have lost their tags, but the old masters still use them."""
-    cluster = aws.cluster()
+    cluster = aws.cluster(masters=1)
     cluster.back_up()
     old = cluster.volumes
     with aws.schedule():

@@ -3,17 +3,18 @@
     SCENARIOS=300 .venv/bin/python -m pytest -n 2 tests/test_restore_random.py     more scenarios, and all clusters
 """
 
-import json
 import os
 import random
 import re
+import shlex
+from itertools import pairwise
 
 import pytest
 
 from fleet import kops_fleets
 from function import FunctionError
 from images import database_in, put_on, replaced_image
-from restore_rules import assert_runs_on, run_commands, volumes_of
+from restore_rules import assert_runs_on, event_to_carry_out, run_commands, volumes_of
 
 SCENARIOS = int(os.environ.get("SCENARIOS", "0"))
 FLEETS = kops_fleets() if SCENARIOS else kops_fleets()[::16]
@@ -52,13 +53,13 @@ class Scenario:
     def restore(self):
         return {}
 
-    def plan(self):
-        answer = self.invoke({"action": "plan"})
-        return {"restore_id": answer["restore_id"]} if answer else {}
+    def plan(self, **fields):
+        answer = self.invoke({"action": "plan", **fields})
+        return event_to_carry_out(answer) if answer else {}
 
     def go_back(self):
         latest = self.invoke({"action": "status"})
-        return {"backup": latest["restore_id"]} if latest else {}
+        return self.plan(backup=latest["restore_id"]) if latest else {}
 
     def invoke(self, event, **options):
         """Sends an event, and waits until the restore is over. Returns None if the event is refused."""
@@ -157,21 +158,23 @@ class Scenario:
                 event = self.follow(self.last_error.message) or event
             elif answer["problem"]:
                 self.follow(answer["problem"])
-                event = {"restore_id": answer["restore_id"]}
+                event = event_to_carry_out(answer)
             elif answer["stage"] == "planned":
-                event = {"restore_id": answer["restore_id"]}
-            elif answer["stage"] == "done" and "action" not in event:
+                event = event_to_carry_out(answer)
+            elif answer["stage"] == "done" and event["action"] == "restore":
                 return answer
             else:
                 event = {"action": "plan"}
         raise AssertionError("the messages don't lead to a restored cluster")
 
     def follow(self, message):
-        """Runs the commands in a message. Returns the event in the message, if there is one."""
+        """Runs the commands in a message. Returns the event for the first plan that it offers, if there is one."""
         if re.search("^aws ", message, re.MULTILINE):
             run_commands(self.aws, message)
-        command = re.search(r"^invoke restore '({.*})'", message, re.MULTILINE)
-        return json.loads(command[1]) if command else None
+        if not (command := re.search("^etcd-backup restore .*", message, re.MULTILINE)):
+            return None
+        options = dict(pairwise(shlex.split(command[0])))
+        return {"action": "plan"} | ({"backup": options["--backup"]} if "--backup" in options else {})
 
 
 @pytest.mark.parametrize("seed", range(SCENARIOS or 8))
@@ -195,9 +198,8 @@ def test_a_random_scenario(aws, restore_rules, seed):
 def test_a_cluster_from_kops_tests(aws, restore_rules, fleet):
     cluster = aws.kops_fleet(fleet)
     old, snapshots = cluster.volumes, cluster.back_up()
-    plan = aws.invoke("restore", {"cluster": cluster.name, "action": "plan"})
-    answer = aws.restore({"cluster": cluster.name, "restore_id": plan["restore_id"]})
+    answer = aws.plan_and_restore({"cluster": cluster.name})
     assert answer["stage"] == "done"
     assert answer["backup"]["id"] in snapshots.values()
-    assert volumes_of(answer, "old_volume_id") == {member: id for member, id in old.items() if member.startswith("main/")}
+    assert volumes_of(answer, "old_volume_id") == old
     assert_runs_on(aws, cluster, volumes_of(answer))

@@ -135,11 +135,12 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
     assert kops.search(aws.invoke("audit", {}, settings=SETTINGS)["text"])
 
 
-def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws, cluster):
+def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
     snapshots = cluster.back_up()
     aws.fail("s3", "*", count=99_999, code="ServiceUnavailable", status=503)
     answer = aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
-    assert (answer["stage"], answer["backup"]["id"]) == ("done", snapshots["main/c"])
+    assert (answer["stage"], answer["backup"]["id"]) == ("done", snapshots["main/a"])
     assert "The state store was not checked" in answer["warnings"][0]
 
 

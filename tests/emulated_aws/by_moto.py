@@ -5,6 +5,7 @@ from functools import cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
 from moto.core import responses
 from moto.core.request import Request
@@ -30,6 +31,8 @@ _RESPONSES = {
 }
 # moto would inspect all methods of a service for each call.
 responses.method_names_from_class = cache(responses.method_names_from_class)
+# Names in S3 may have control codes, which moto's XML writer would refuse.
+xmltodict._validate_text = lambda value, kind: value
 
 
 def answer_by_moto(call: Call) -> Answer:
