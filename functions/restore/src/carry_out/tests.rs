@@ -368,9 +368,11 @@ fn people_are_told_what_a_restore_waits_for() {
             action: Action::Status,
             commands: &commands,
             now: state.now,
+            has_schedule: true,
         };
         let summary = report.of_restore(&record, &state.restore).summary;
-        summary.split_once("Now: ").unwrap().1.to_owned()
+        let (_, activity) = summary.split_once("Now: ").unwrap();
+        activity.replace("\nIt goes on by itself.", "")
     };
     assert_snapshot!(told(After::Write, 0), @"EC2 has completed 0 of 3 new snapshots. This usually takes a few minutes");
     assert_snapshot!(told(After::Create, 0), @"EC2 has created 0 of 3 new volumes");
