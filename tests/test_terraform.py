@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from bash import blocks, run_bash, runbook_functions
+from bash import blocks, run_bash
 from conftest import SCHEDULED_EVENT
 
 
@@ -47,7 +47,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     terraform("plan", "-detailed-exitcode")
 
     [hand_over] = blocks("docs/migrate-from-terraform.md", "3. Hand over the resources")
-    printed = run_bash(aws, f"cd {tmp_path}\n{runbook_functions('')}{hand_over}")
+    printed = run_bash(aws, f"cd {tmp_path}\n{hand_over}")
     assert "retain_rule.count: 7 → 14" in printed and [*aws.policies] == [policy.id]
     (tmp_path / "backup.tf").unlink()
     terraform("plan", "-detailed-exitcode")

@@ -84,6 +84,8 @@ def read_policies(policies: list[dict[str, Any]]) -> Permissions:
 def _refusal(call: Call, need: Need) -> AwsError:
     user = f"arn:aws:sts::123456789012:assumed-role/function/{call.access_key_id}"
     message = f"User: {user} is not authorized to perform: {need.action} on resource: {need.resource}"
+    if call.service == "ebs" and need.action.startswith("kms:"):
+        return AwsError("AccessDeniedException", message, 403, Reason="DEPENDENCY_ACCESS_DENIED")
     codes = {"ec2": "UnauthorizedOperation", "sns": "AuthorizationError", "iam": "AccessDenied", "autoscaling": "AccessDenied", "s3": "AccessDenied"}
     return AwsError(codes.get(call.service, "AccessDeniedException"), message, 403 if call.service != "dynamodb" else 400)
 
