@@ -15,7 +15,6 @@ use etcd_backup_core::event::Event;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use jiff::{SignedDuration, Timestamp};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -178,7 +177,9 @@ impl<'a> Account<'a> {
                 }
                 Err(failure)
             }
-            Err(error) if BAD_CREDENTIALS.iter().any(|code| error.is(code)) => Err(refusal(error)),
+            Err(error) if BAD_CREDENTIALS.iter().any(|code| error.is(code)) => {
+                Err(advise_on_expiry(aws_failure(error)))
+            }
             Err(error) => {
                 let message = format!(
                     "{error}\nTo do the work here instead, with your own credentials, add --local."
@@ -205,25 +206,19 @@ impl<'a> Account<'a> {
             commands: self.commands(),
         };
         Ok(match function {
-            Function::Restore => to_json(restore::handle(aws, settings, invocation).await?),
-            Function::Converge => to_json(converge::handle(aws, settings, invocation).await?),
+            Function::Restore => json!(restore::handle(aws, settings, invocation).await?),
+            Function::Converge => json!(converge::handle(aws, settings, invocation).await?),
             Function::Audit => {
                 // There is no schedule that has made the daily checks.
                 let named: Vec<ClusterName> =
                     serde_json::from_value(invocation.event["clusters"].clone())
                         .unwrap_or_default();
                 restore::check_now(&aws, &settings, &invocation, named).await?;
-                to_json(
-                    audit::handle(
-                        aws,
-                        settings,
-                        Invocation {
-                            now: Timestamp::now(),
-                            ..invocation
-                        },
-                    )
-                    .await?,
-                )
+                let afterwards = Invocation {
+                    now: Timestamp::now(),
+                    ..invocation
+                };
+                json!(audit::handle(aws, settings, afterwards).await?)
             }
         })
     }
@@ -232,7 +227,7 @@ impl<'a> Account<'a> {
     async fn set_up_here(&self) -> Result<Local, Failure> {
         let state_stores = Vec::from_iter(self.options.state_store()?);
         let (identity, region) = (
-            sts::identity(&self.aws).await.map_err(refusal)?,
+            sts::identity(&self.aws).await.map_err(aws_failure)?,
             self.aws.region(),
         );
         let file = state_folder()?.join(format!("etcd-backup/{}-{region}.json", identity.account));
@@ -251,13 +246,8 @@ impl<'a> Account<'a> {
     }
 }
 
-fn to_json(answer: impl Serialize) -> Value {
-    json!(answer)
-}
-
-/// The failure if AWS refuses the first call.
-fn refusal(error: AwsError) -> Failure {
-    advise_on_expiry(Failure::new(ErrorKind::AwsError, error.to_string()))
+fn aws_failure(error: AwsError) -> Failure {
+    Failure::new(ErrorKind::AwsError, error.to_string())
 }
 
 fn advise_on_expiry(mut failure: Failure) -> Failure {

@@ -1,6 +1,7 @@
 //! Everything that the terminal shows. Results go to standard output, and all else to standard error.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::env;
 use std::io::{self, IsTerminal, Write};
 use std::pin::pin;
@@ -30,6 +31,8 @@ pub struct Ui {
     /// Whether lines may move. Otherwise there is a new line for each change.
     has_moving_lines: bool,
     line: RefCell<Option<Line>>,
+    /// The warnings that were shown, without the request IDs of AWS.
+    warnings: RefCell<BTreeSet<String>>,
 }
 
 /// The line that shows what is going on.
@@ -49,6 +52,7 @@ impl Ui {
             format,
             has_moving_lines: io::stderr().is_terminal() && !is_plain,
             line: RefCell::default(),
+            warnings: RefCell::default(),
         }
     }
 
@@ -83,11 +87,19 @@ impl Ui {
             Format::Text => print(&heading(&status.summary)),
             Format::Json => self.eprint(&heading(&status.summary)),
         }
-        for warning in &status.warnings {
-            self.eprint(&format!("\n{YELLOW}Warning:{YELLOW:#} {}", safe(warning)));
-        }
+        self.warn(&status.warnings);
         if let Some(problem) = &status.problem {
             self.eprint(&format!("\n{RED}Problem:{RED:#} {}", safe(problem)));
+        }
+    }
+
+    /// Shows those warnings that weren't shown before.
+    fn warn(&self, warnings: &[String]) {
+        for warning in warnings {
+            let same = warning.split(", request ID").next().unwrap_or_default();
+            if self.warnings.borrow_mut().insert(same.to_owned()) {
+                self.eprint(&format!("\n{YELLOW}Warning:{YELLOW:#} {}", safe(warning)));
+            }
         }
     }
 
@@ -144,6 +156,7 @@ impl Ui {
             );
         }
         if let Some(Progress { what, done, total }) = &status.progress {
+            self.warn(&status.warnings);
             let filled = (done * 10).checked_div(*total).unwrap_or(0).min(10) as usize;
             let bar = format!("{}{}", "█".repeat(filled), "░".repeat(10 - filled));
             self.show(

@@ -55,8 +55,8 @@ pub async fn run(arguments: Arguments, account: &Account<'_>, ui: &Ui) -> Result
     let cluster = &arguments.of.cluster;
     if let Some(at) = arguments.at {
         ui.note(&format!(
-            "Looking for the newest backup from {} or before.",
-            with_age(at, Timestamp::now()) + ","
+            "Looking for the newest backup from {}, or before.",
+            with_age(at, Timestamp::now())
         ));
     }
     let offered = match &arguments.id {

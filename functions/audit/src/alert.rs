@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::schedule::utc;
-use etcd_backup_core::text::duration;
+use etcd_backup_core::text::{count, duration};
 use jiff::Timestamp;
 
 use crate::account::OrphanedSnapshots;
@@ -20,12 +20,12 @@ pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
     let subject = invocation.subject(&summary(audit));
     let mut text = format!("{subject}, audited at {}\n", utc(audit.audited_at));
     for cluster in audit.clusters.iter().take(CLUSTERS_MAX) {
-        let (name, volumes) = (&cluster.cluster, cluster.volumes);
+        let (name, volumes) = (&cluster.cluster, count(cluster.volumes, "volume"));
         let verdict = verdict(cluster, audit.audited_at);
         let oldest = cluster.oldest_backup.filter(|_| cluster.backups > 1);
         let oldest = oldest.map(|at| format!(", the oldest from {}", utc(at)));
         text += &format!(
-            "\n{name}: {verdict}\n  {volumes} volumes, {}{}",
+            "\n{name}: {verdict}\n  {volumes}, {}{}",
             backups(cluster),
             oldest.unwrap_or_default()
         );

@@ -219,7 +219,7 @@ pub async fn cancel(
             .last_mut()
             .filter(|latest| latest.id() == id && latest.is_unfinished());
         let restore = restore.ok_or(Problem::NothingToCancel)?;
-        if restore.has_touched_cluster && restore.problem.take().is_none() && !is_idle {
+        if restore.has_touched_cluster && restore.problem.is_none() && !is_idle {
             return Err(Problem::TooLateToCancel(id.clone()));
         }
         restore.problem = None;

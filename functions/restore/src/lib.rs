@@ -87,6 +87,7 @@ impl<'a> Context<'a> {
         Report {
             action,
             commands,
+            has_schedule: !self.settings.is_local(),
             now,
         }
     }

@@ -276,7 +276,7 @@ where
             body["Reason"].as_str(),
             Some("DEPENDENCY_ACCESS_DENIED" | "INVALID_CUSTOMER_KEY")
         ) {
-            error = error.with_advice("etcd-backup may not use the KMS key. Name the key in the stack's parameter KmsKeyArns, and check its policy.");
+            error = error.with_advice("etcd-backup may not use the KMS key. Check its policy. With a stack, also name it in the parameter KmsKeyArns.");
         } else {
             // Both usually end by themselves.
             error.is_transient |= error.is("ConcurrentLimitExceededException")

@@ -41,7 +41,7 @@ where
                 Some(refusal) => refusal.message().unwrap_or("no message").trim().to_owned(),
                 None => DisplayErrorContext(&error).to_string(),
             },
-            request_id: request_id.map(str::to_owned),
+            request_id: request_id.map(Box::from),
             is_transient: is_passing
                 || status.map_or(
                     !matches!(error, SdkError::ConstructionFailure(_)),

@@ -2,8 +2,10 @@
 
 use std::error::Error;
 
-use aws_sdk_sts::config::ProvideCredentials;
+use aws_credential_types::provider::ProvideCredentials;
+use aws_credential_types::provider::error::CredentialsError;
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::text::shown;
 
 use crate::Aws;
 use crate::error::{aws_error, incomplete};
@@ -49,9 +51,10 @@ pub async fn check_credentials(aws: &Aws) -> Result<(), String> {
     let Err(error) = provider.provide_credentials().await else {
         return Ok(());
     };
+    if let CredentialsError::CredentialsNotLoaded(_) = error {
+        return Err("none are configured.".to_owned());
+    }
     let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());
     let reason = causes.last().map(ToString::to_string).unwrap_or_default();
-    Err(etcd_backup_core::text::shown(
-        reason.lines().next().unwrap_or_default(),
-    ))
+    Err(shown(reason.lines().next().unwrap_or_default()))
 }

@@ -154,7 +154,7 @@ async fn named(catalog: &mut Catalog<'_>, event: &Event) -> Result<Vec<BackupId>
     if found.is_empty() {
         return Err(Problem::UnknownBackup(
             id.clone(),
-            catalog.state_store.failure.clone(),
+            catalog.state_store.failure.clone().map(Box::new),
         ));
     }
     for snapshot in &found {

@@ -7,7 +7,7 @@ use etcd_backup_aws::{Aws, s3};
 use etcd_backup_core::backup::Facts;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::folder::{BACKUP, Folder};
-use etcd_backup_core::ids::SnapshotId;
+use etcd_backup_core::ids::{SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::version;
 use etcd_data::ReadError;
 use etcd_data::database::Database;
@@ -127,7 +127,7 @@ fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadEr
         namespaces: contents.namespaces,
         pods: contents.pods,
         members: members
-            .filter(|name| etcd_backup_core::ids::is_valid_name(name))
+            .filter(|name| is_valid_name(name))
             .take(15)
             .collect(),
         etcd_version: info.etcd_version.as_deref().and_then(version),

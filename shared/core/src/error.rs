@@ -104,7 +104,7 @@ pub struct AwsError {
     /// The message of AWS, or the network error.
     pub message: String,
     /// The ID of the request, which AWS Support asks for.
-    pub request_id: Option<String>,
+    pub request_id: Option<Box<str>>,
     /// Whether the same call may succeed later, for example after throttling, a timeout or a server error.
     pub is_transient: bool,
     /// What to do, if that is known. Unlike the message, this is no text from outside.
@@ -211,7 +211,7 @@ mod tests {
             operation: "ec2:CreateVolume".into(),
             code: Some("UnauthorizedOperation".to_owned()),
             message: "You are not authorized to perform this operation.".to_owned(),
-            request_id: Some("4f9c".to_owned()),
+            request_id: Some("4f9c".into()),
             is_transient: false,
             advice: None,
         });

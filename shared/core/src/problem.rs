@@ -30,7 +30,7 @@ pub enum Problem {
     // The backup
     NoBackup(Box<NoBackup>),
     Doubtful(Box<Doubtful>),
-    UnknownBackup(BackupId, Option<AwsError>),
+    UnknownBackup(BackupId, Option<Box<AwsError>>),
     SnapshotPending(SnapshotId),
     SnapshotArchived(SnapshotId),
     SnapshotUntagged(SnapshotId),
@@ -228,7 +228,7 @@ impl Problem {
             Self::UnknownBackup(id, failure) => format!(
                 "backup: {cluster} has no backup {id}, or this account may not use it. To see all backups:\n{}{}",
                 plain(Action::List),
-                state_store_note(failure.as_ref())
+                state_store_note(failure.as_deref())
             ),
             Self::SnapshotPending(id) => format!("EC2 is still writing the snapshot {id}. Try again in a few minutes."),
             Self::SnapshotArchived(id) => format!(

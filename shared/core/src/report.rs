@@ -29,6 +29,8 @@ pub struct Report<'a> {
     pub action: Action,
     /// Makes the commands that the answer offers.
     pub commands: &'a Commands,
+    /// Whether a schedule goes on with restores. Without a stack, only the command does.
+    pub has_schedule: bool,
     /// The time of the answer.
     pub now: Timestamp,
 }
@@ -90,6 +92,7 @@ impl Report<'_> {
         );
         if restore.is_running() {
             status.summary += &self.activity(record, restore);
+            status.warnings.extend(self.delays(restore));
         }
         if record.latest() == Some(restore) && !restore.is_drill {
             status.next_steps = match restore.stage {
@@ -212,25 +215,36 @@ impl Report<'_> {
         rows
     }
 
-    /// The lines that say what a running restore does, and why it makes no progress.
-    fn activity(self, record: &Record<Restore>, restore: &Restore) -> String {
-        let mut text = format!("\n\nNow: {}", progress(restore).what);
+    /// Warnings that say why a running restore makes no progress.
+    fn delays(self, restore: &Restore) -> Vec<String> {
+        let mut delays = Vec::new();
         if let Some(Step::Wait(wait)) = &restore.step
             && self.now >= restore.progressed_at + WAIT_IS_LONG
         {
-            text += &format!(
-                "\nThis takes unusually long. {}",
+            delays.push(format!(
+                "This takes unusually long. {}",
                 self.what_to_look_at(restore, wait)
-            );
+            ));
         }
         if let Some((since, error)) = restore.long_outage(self.now) {
-            text += &format!("\nSince {}, AWS has refused this: {error}", utc(*since));
+            delays.push(format!(
+                "Since {}, AWS has refused this: {error}",
+                utc(*since)
+            ));
         }
+        delays
+    }
+
+    /// The lines that say what a running restore does, and whether somebody works on it.
+    fn activity(self, record: &Record<Restore>, restore: &Restore) -> String {
+        let mut text = format!("\n\nNow: {}", progress(restore).what);
         let worked_until = record.locked_until.unwrap_or_default();
         if self.now >= worked_until.max(restore.started_at) + WORKED_ON_EVERY && !restore.is_drill {
             let go_on = self.about(Action::Restore, &restore.plan);
             text +=
                 &format!("\nNobody has worked on it for 3 minutes. This goes on with it:\n{go_on}");
+        } else if self.has_schedule {
+            text += "\nIt goes on by itself.";
         }
         text
     }

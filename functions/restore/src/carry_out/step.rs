@@ -103,12 +103,8 @@ fn meet_other_restores(restore: &Restore, inventory: &Inventory) -> Option<Step>
         match Origin::of(&volume.tags) {
             Some(origin) if origin.restore == *restore.id() => {
                 // If an answer was lost, this may be the volume that the next attempt gets again.
-                if restore
-                    .new_volume(&origin.member)
-                    .is_some_and(|new| *new != volume.id)
-                {
-                    earlier.insert(volume.id.clone(), origin.member);
-                }
+                let has_other = restore.new_volume(&origin.member).is_some();
+                earlier.extend(has_other.then(|| (volume.id.clone(), origin.member)));
             }
             Some(origin)
                 if (origin.started_at, &origin.restore) > (restore.started_at, restore.id()) =>

@@ -25,7 +25,9 @@ use crate::{Context, obstacles};
 const LOCK: SignedDuration = SignedDuration::from_secs(50);
 const LOCK_RENEWED_EVERY: Duration = Duration::from_secs(10);
 /// The time before a step is repeated. EC2 may need some seconds to show a change.
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+/// A long wait makes fewer calls. This must stay well below [`LOCK`].
+const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Works on the latest restore of a record, as long as no other invocation writes that record.
 pub struct Worker<'a> {
@@ -139,7 +141,7 @@ impl<'a> Worker<'a> {
         *self.restore() = restore;
         result?;
         if must_pause && self.restore().is_running() {
-            sleep(PAUSE).await;
+            pause(self.restore()).await;
         }
         Ok(())
     }
@@ -155,7 +157,7 @@ impl<'a> Worker<'a> {
             if restore.long_outage(now).is_none()
                 || !restore.is_drill && restore.cancelled.is_none()
             {
-                return sleep(PAUSE).await;
+                return pause(restore).await;
             }
         }
         restore.outage = None;
@@ -214,6 +216,12 @@ impl<'a> Worker<'a> {
         }
         Ok(())
     }
+}
+
+/// Waits for a fifth of the time that the current step has taken, within limits.
+async fn pause(restore: &Restore) {
+    let taken = Timestamp::now().duration_since(restore.progressed_at);
+    sleep((taken.unsigned_abs() / 5).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 }
 
 /// Reads the state in AWS, and decides the next step. Checks that a step that changes the cluster is still safe.

@@ -10,6 +10,7 @@ use etcd_backup_aws::ebs::{CALLS_MAX, Ebs};
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::read::{Hasher, OpenError, Opened, in_thread, sha256};
 use etcd_backup_backups::snapshot_volume::{BlocksChecksum, SnapshotVolume};
+use etcd_backup_core::backup::Source;
 use etcd_backup_core::ids::{MemberKey, SnapshotId};
 use etcd_backup_core::plan::Plan;
 use etcd_backup_core::problem::Problem;
@@ -46,7 +47,7 @@ pub async fn open_backup(
         &catalog.state_store.failure,
     ) {
         (Some(opened), _) if opened.facts.sha256 == data.facts.sha256 => Ok(Some(opened)),
-        (None, Some(error)) if error.is_transient && plan.backup.source.kind() == "kops" => {
+        (None, Some(error)) if error.is_transient && plan.backup.source == Source::StateStore => {
             Err(error.clone().into())
         }
         _ => {

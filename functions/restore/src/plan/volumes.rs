@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, clusters};
+use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, clusters, has_etcd_tag};
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::plan::{NewVolume, Replacement};
 use etcd_backup_core::state_store::MemberSpec;
@@ -115,7 +115,7 @@ fn encryption(
     let snapshots = inventory
         .snapshots
         .iter()
-        .filter(|snapshot| etcd_backup_core::cluster::has_etcd_tag(&snapshot.tags));
+        .filter(|snapshot| has_etcd_tag(&snapshot.tags));
     let others = volumes
         .map(|volume| &volume.encryption)
         .chain(snapshots.map(|snapshot| &snapshot.encryption));
