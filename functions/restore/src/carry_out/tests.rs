@@ -370,9 +370,9 @@ fn people_are_told_what_a_restore_waits_for() {
             now: state.now,
             has_schedule: true,
         };
-        let summary = report.of_restore(&record, &state.restore).summary;
-        let (_, activity) = summary.split_once("Now: ").unwrap();
-        activity.replace("\nIt goes on by itself.", "")
+        let mut status = report.of_restore(&record, &state.restore);
+        status.warnings.insert(0, status.progress.unwrap().what);
+        status.warnings.join("\n")
     };
     assert_snapshot!(told(After::Write, 0), @"EC2 has completed 0 of 3 new snapshots. This usually takes a few minutes");
     assert_snapshot!(told(After::Create, 0), @"EC2 has created 0 of 3 new volumes");
