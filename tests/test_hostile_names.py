@@ -109,7 +109,13 @@ def test_tags(aws, reader, evil):
         look_at(reader, cluster)
         aws.boto("ec2").delete_volume(VolumeId=id)
         assert id in reader.text
-    assert reader.has_pasted("pwn")
+
+    # A tag that must be removed is named in the command.
+    tags, key = aws.ec2.tags[cluster.volumes["main/a"]], f"kubernetes.io/cluster/other{evil}"
+    tags.update({"Name": f"a.etcd-main.{cluster.name}", key: "owned"})
+    look_at(reader, cluster)
+    assert reader.has_pasted("delete-tags", "pwn"), reader.text
+    del tags[key]
 
     # Without volumes, the members are known from the tags of snapshots.
     cluster.lose_volumes()
@@ -164,11 +170,13 @@ def test_names_and_files_in_the_state_store(aws, reader, evil):
     s3.delete_object(**cluster.file_in(store, "cluster-completed.spec"))
 
     # Repairs, which name a command, the newest backup, and the folder of an etcd cluster.
+    s3.delete_object(**file("main/control/etcd-cluster-spec"))
+    look_at(reader, cluster)
+    assert reader.has_pasted("_etcd_backup.meta"), reader.text
     for etcd_cluster in ("main", f"folder{evil}"):
         s3.put_object(**file(f"{etcd_cluster}/control/command{evil} /_command.json"), Body="{}")
-    s3.delete_object(**file("main/control/etcd-cluster-spec"))
     assert look_at(reader, cluster) == "StateStoreUnsafe"
-    assert reader.has_pasted("aws s3 rm", "command", "pwn") and reader.has_pasted("_etcd_backup.meta")
+    assert reader.has_pasted("aws s3 rm", "command", "pwn")
 
 
 def test_names_in_the_database(aws, reader, evil, tmp_path):

@@ -111,6 +111,7 @@ def test_a_plan_carrying_it_out_and_waiting_for_kopss_backups(aws):
     cluster = aws.cluster(masters=1, etcd_clusters=("main",))
     aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state")
     cluster.write_spec(store)
+    aws.advance(minutes=5)
     cluster.back_up()
     killer = Killer(aws, cluster)
     planned = send(aws, cluster, {"cluster": cluster.name, "action": "plan"})

@@ -217,7 +217,7 @@ def test_another_backup_is_used_if_one_is_damaged(aws, tmp_path):
 
 
 def test_a_cluster_without_snapshots_is_an_error(aws):
-    with pytest.raises(FunctionError, match="etcd-backup audit") as error:
+    with pytest.raises(FunctionError, match="Check the Region") as error:
         aws.invoke("undelete", {"cluster": "k8s.mycompany.tld", "namespace": "shop"})
     assert error.value.type == "ClusterNotFound"
     cluster = aws.cluster(etcd_clusters=("main",), masters=1)
