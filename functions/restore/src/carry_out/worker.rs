@@ -81,7 +81,7 @@ impl<'a> Worker<'a> {
             restore.problem = None;
         }
         while self.restore().is_running() {
-            let Ok(result) = timeout(self.context.time_left(), Box::pin(self.take_step())).await
+            let Ok(result) = timeout(self.context.time_left(), Box::pin(self.advance())).await
             else {
                 break;
             };
@@ -100,50 +100,57 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    async fn take_step(&mut self) -> Result<(), Interruption> {
+    /// Decides the next step, writes it to the record, and takes it.
+    async fn advance(&mut self) -> Result<(), Interruption> {
         if self.restore().is_idle(Timestamp::now()) && self.restore().cancelled.is_none() {
             self.restore().cancel(Reason::Idle, Timestamp::now());
             return Ok(());
         }
         self.save().await?;
         self.announce_if_overdue().await?;
-        // The work gets a copy of the restore, because the record is saved meanwhile.
-        let (context, mut restore) = (self.context, self.restore().clone());
-        let (step, inventory) = self.keep_locked(decide(context, &restore), 0).await??;
-        if restore.is_drill && step.stage() > Some(Stage::CreatingVolumes) {
+        let (context, restore) = (self.context, self.restore().clone());
+        let decided = self.keep_locked(decide(context, &restore), 0).await?;
+        let (step, inventory) = decided?;
+        if restore.is_drill && step.touches_cluster() {
             self.restore().cancel(Reason::DrillPassed, Timestamp::now());
             return Ok(());
         }
+
         let is_repeated = restore.step.as_ref() == Some(&step);
         if !is_repeated {
             tracing::info!(restore = %restore.id(), ?step, "next step");
-            restore.begin_step(&step, Timestamp::now());
-            *self.restore() = restore.clone();
+            self.restore().begin_step(&step, Timestamp::now());
             self.save().await?;
         }
-
-        self.aws = context.aws.with_own_count();
-        let (aws, backup) = (self.aws.clone(), self.backup.take());
-        let bytes = write::bytes_to_transfer(&step, &restore, backup.is_some());
         let must_pause = is_repeated || matches!(step, Step::Wait(_));
-        let act = act::take(
-            Context {
-                aws: &aws,
-                ..context
-            },
-            step,
-            &mut restore,
-            &inventory,
-            backup,
-        );
-        let result = self.keep_locked(act, bytes).await?;
-        // Even if the step has failed, some of its volumes may exist.
-        *self.restore() = restore;
-        result?;
+        self.take(step, &inventory).await?;
         if must_pause && self.restore().is_running() {
-            pause(self.restore()).await;
+            sleep(pause(self.restore())).await;
         }
         Ok(())
+    }
+
+    /// Takes a step. It works on a copy of the restore, because the record is saved meanwhile.
+    async fn take(&mut self, step: Step, inventory: &Inventory) -> Result<(), Interruption> {
+        self.aws = self.context.aws.with_own_count();
+        let (aws, backup, mut copy) =
+            (self.aws.clone(), self.backup.take(), self.restore().clone());
+        let (context, bytes) = (
+            Context {
+                aws: &aws,
+                ..self.context
+            },
+            write::bytes_to_transfer(&step, &copy, backup.is_some()),
+        );
+        let result = self
+            .keep_locked(
+                act::take(context, step, &mut copy, inventory, backup),
+                bytes,
+            )
+            .await?;
+        // Even if the step has failed, some of its volumes may exist.
+        *self.restore() = copy;
+        Ok(result?)
     }
 
     /// Notes a problem. A temporary one only delays the restore.
@@ -153,11 +160,10 @@ impl<'a> Worker<'a> {
             tracing::warn!("{error}. This may be temporary, so the restore goes on.");
             let since = restore.outage.take().map_or(now, |(since, _)| since);
             restore.outage = Some((since, error.clone()));
-            // Only a restore that is needed waits for more than 5 minutes.
-            if restore.long_outage(now).is_none()
-                || !restore.is_drill && restore.cancelled.is_none()
-            {
-                return pause(restore).await;
+            // A drill, and the deletion after a cancellation, give up after 5 minutes.
+            let may_give_up = restore.is_drill || restore.cancelled.is_some();
+            if !(may_give_up && restore.long_outage(now).is_some()) {
+                return sleep(pause(restore).min(self.context.time_left())).await;
             }
         }
         restore.outage = None;
@@ -218,10 +224,10 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Waits for a fifth of the time that the current step has taken, within limits.
-async fn pause(restore: &Restore) {
+/// The time before the current step is repeated: a fifth of what it has taken so far, within limits.
+fn pause(restore: &Restore) -> Duration {
     let taken = Timestamp::now().duration_since(restore.progressed_at);
-    sleep((taken.unsigned_abs() / 5).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+    (taken.unsigned_abs() / 5).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 /// Reads the state in AWS, and decides the next step. Checks that a step that changes the cluster is still safe.
