@@ -116,7 +116,7 @@ fn kops_cell(backups: &[Backup], period: Range<Timestamp>) -> Markup {
         .filter(|backup| period.contains(&backup.at))
         .count();
     let (class, sign, _) = if made > 0 { SNAPSHOT } else { NONE };
-    html! { td class=(class) title={ (count(made, "backup")) " by kops" } { (sign) } }
+    html! { td class={ "cell " (class) } title={ (count(made, "backup")) " by kops" } { (sign) } }
 }
 
 fn cluster_rows(

@@ -53,21 +53,19 @@ pub async fn start(
         check_current(plan, &restores, asked_at).map(|()| restores)
     };
     let key = context.patiently(restores).await?.key;
-    let mut inventory = Inventory::default();
     if backup.is_none() {
-        (inventory, backup) = context
-            .patiently(|| Box::pin(check_unchanged(context, plan)))
+        backup = context
+            .patiently(|| Box::pin(check_backup(context, plan)))
             .await?;
     }
+    let inventory = context.patiently(|| check_cluster(context, plan)).await?;
     let begin = || async {
         loop {
             let (mut restores, now) = (restores().await?, Timestamp::now());
             if restores.find(&plan.id).is_some() {
                 return Ok(());
             }
-            let mut restore = Restore::new(plan.clone(), now);
-            restore.started_at = later_than_other_restores(&inventory, now);
-            restores.begin(restore, now);
+            restores.begin(after_other_restores(plan, &inventory, now), now);
             if context.records.save(&mut restores).await? {
                 return Ok(());
             }
@@ -77,19 +75,20 @@ pub async fn start(
     follow(context, &key, &plan.id, backup).await
 }
 
-/// The later of two restores wins. They may run on computers with different clocks.
-fn later_than_other_restores(inventory: &Inventory, now: Timestamp) -> Timestamp {
-    let others = inventory
-        .volumes
-        .iter()
-        .filter_map(|volume| Origin::of(&volume.tags));
-    let after_others = others.filter_map(|origin| {
-        origin
-            .started_at
-            .checked_add(SignedDuration::from_secs(1))
-            .ok()
-    });
-    after_others.fold(now, Timestamp::max)
+/// A new restore that takes over the volumes of unfinished ones, and counts as later even if their clocks were ahead.
+fn after_other_restores(plan: &Plan, inventory: &Inventory, now: Timestamp) -> Restore {
+    let mut restore = Restore::new(plan.clone(), now);
+    for volume in &inventory.volumes {
+        if let Some(Origin {
+            started_at, member, ..
+        }) = Origin::of(&volume.tags)
+        {
+            let later = started_at.checked_add(SignedDuration::from_secs(1));
+            restore.started_at = restore.started_at.max(later.unwrap_or(now));
+            restore.taken_over.insert(volume.id.clone(), member);
+        }
+    }
+    restore
 }
 
 /// Checks that a plan isn't too old, and that no other restore has begun or was done since it began to look at the cluster.
@@ -111,11 +110,8 @@ pub fn check_current(
     }
 }
 
-/// Checks that the backup and the cluster are still as the plan has found them. Returns the cluster, and the data of the backup.
-async fn check_unchanged(
-    context: Context<'_>,
-    plan: &Plan,
-) -> Result<(Inventory, Option<Opened>), Problem> {
+/// Checks that the state store is still safe, and that the backup still has the same data. Returns that data.
+async fn check_backup(context: Context<'_>, plan: &Plan) -> Result<Option<Opened>, Problem> {
     let Context { aws, settings, .. } = context;
     let mut catalog = Catalog::new(aws, settings, plan.cluster()).await?;
     catalog
@@ -133,12 +129,20 @@ async fn check_unchanged(
     if found.into_iter().filter(Snapshot::is_usable).count() < copied.len() {
         return Err(outdated(plan, Outdated::OtherData));
     }
+    Ok(backup)
+}
+
+/// Checks that the members still have the same volumes, and that the masters can be replaced.
+async fn check_cluster(
+    Context { aws, .. }: Context<'_>,
+    plan: &Plan,
+) -> Result<Inventory, Problem> {
     let inventory = Inventory::read(aws, plan.cluster()).await?;
     if !has_same_volumes(plan, &inventory) {
         return Err(outdated(plan, Outdated::OtherVolumes));
     }
     obstacles::check_masters(aws, &inventory, |id| plan.old_volumes().contains(id)).await?;
-    Ok((inventory, backup))
+    Ok(inventory)
 }
 
 /// Whether the members have the volumes that the plan knows. An unfinished restore may have added its own since.

@@ -10,7 +10,7 @@ mod zones;
 
 use std::collections::BTreeMap;
 
-use etcd_backup_aws::{Aws, kms};
+use etcd_backup_aws::{Aws, ec2, kms};
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::choose::{Choice, choose, way_back};
 use etcd_backup_backups::read::Opened;
@@ -88,16 +88,22 @@ async fn attempt(
         let (source, opened) = read_backup(aws, &mut catalog, event).await?;
         (source, Some(opened))
     };
+    // The backup may have taken minutes. Meanwhile, somebody may have taken a snapshot of the last volume, and deleted that.
+    let inventory = Inventory::read(aws, &event.cluster).await?;
+    let mut snapshots = catalog.snapshots;
+    snapshots.extend(ec2::cluster_snapshots(aws, &event.cluster).await?);
     let situation = Situation {
         event,
         settings,
         source,
         key_arns: key_arns(aws, event, catalog.state_store.spec.as_ref()).await?,
-        // The backup may have taken minutes, so the cluster is read afterwards.
         inventory: Inventory {
-            snapshots: catalog.snapshots,
+            snapshots: snapshots
+                .into_iter()
+                .unique_by(|snapshot| snapshot.id.clone())
+                .collect(),
             state_store: catalog.state_store,
-            ..Inventory::read(aws, &event.cluster).await?
+            ..inventory
         },
     };
     let plan = decide(&situation, began_at, Timestamp::now())?;

@@ -187,7 +187,10 @@ impl Restore {
         if self.step.as_ref() != Some(step) {
             (self.step, self.progressed_at) = (Some(step.clone()), now);
         }
-        self.begin_stage(step.stage().unwrap_or(self.stage), now);
+        // If somebody tags an old volume after etcd has started, removing those tags doesn't start it again.
+        if !(self.stage == Stage::StartingEtcd && step.touches_cluster()) {
+            self.begin_stage(step.stage().unwrap_or(self.stage), now);
+        }
     }
 
     /// Begins a stage, unless it is the current one.

@@ -46,7 +46,7 @@ pub enum Step {
     Confirm(Backup),
     /// End as done.
     Finish {
-        /// The etcd clusters that kops should have backed up by now, but hasn't.
+        /// The etcd clusters that kops should have backed up by now, but hasn't. If there are none, nobody can tell whether etcd serves.
         silent: BTreeSet<EtcdClusterName>,
     },
     /// End, because a later restore has taken the place of this one.
@@ -91,6 +91,14 @@ impl Leftovers {
 }
 
 impl Step {
+    /// Whether the step changes something that the cluster uses, or prepares that.
+    pub fn touches_cluster(&self) -> bool {
+        matches!(
+            self.stage(),
+            Some(Stage::ReplacingMasters | Stage::StartingEtcd)
+        )
+    }
+
     /// The stage that the step belongs to. `None` for the current one.
     pub fn stage(&self) -> Option<Stage> {
         match self {

@@ -10,7 +10,7 @@ use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState};
 use etcd_backup_core::folder::SPEC;
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::problem::Problem;
-use etcd_backup_core::restore::{Creation, Restore};
+use etcd_backup_core::restore::{Creation, Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::step::{Leftovers, Step, Wait};
 use etcd_backup_core::tags::{NAME, RESTORE, UNUSED};
@@ -26,6 +26,8 @@ const SHOWN_AFTER: SignedDuration = SignedDuration::from_mins(5);
 const USUALLY_SHOWN_AFTER: SignedDuration = SignedDuration::from_secs(15);
 /// After this time without progress, a restore stops waiting for the last masters, for kops's backups, or for a deletion.
 const WAIT_MAX: SignedDuration = SignedDuration::from_mins(10);
+/// Masters that are replaced again and again look like progress. This is longer than a problem can stop a restore.
+const STARTING_MAX: SignedDuration = SignedDuration::from_mins(150);
 
 /// Decides the next step from the record, the cluster's resources, and the time.
 ///
@@ -94,24 +96,25 @@ fn clean_up(
 
 /// Of two restores of a cluster, the later one wins. They may have no record in common, so only their volumes tell.
 fn meet_other_restores(restore: &Restore, inventory: &Inventory) -> Option<Step> {
-    let mut earlier = BTreeMap::new();
+    let mut superseded = BTreeMap::new();
     for volume in inventory
         .volumes
         .iter()
         .filter(|volume| !restore.has_volume(&volume.id))
     {
         match Origin::of(&volume.tags) {
-            Some(origin) if origin.restore == *restore.id() => {
-                // If an answer was lost, this may be the volume that the next attempt gets again.
-                let has_other = restore.new_volume(&origin.member).is_some();
-                earlier.extend(has_other.then(|| (volume.id.clone(), origin.member)));
-            }
+            // If an answer was lost, the next attempt gets this volume again.
+            Some(origin)
+                if origin.restore == *restore.id()
+                    && restore.new_volume(&origin.member).is_none() => {}
             Some(origin)
                 if (origin.started_at, &origin.restore) > (restore.started_at, restore.id()) =>
             {
                 return Some(Step::GiveUp);
             }
-            Some(origin) => drop(earlier.insert(volume.id.clone(), origin.member)),
+            Some(origin) => {
+                superseded.insert(volume.id.clone(), origin.member);
+            }
             // kops only creates blank volumes, so another restore has made this one, and has started etcd on it.
             None if volume.is_from_snapshot && restore.plan.masters_find(volume) => {
                 return Some(Step::GiveUp);
@@ -119,7 +122,7 @@ fn meet_other_restores(restore: &Restore, inventory: &Inventory) -> Option<Step>
             None => {}
         }
     }
-    (!earlier.is_empty()).then_some(Step::TakeOver(earlier))
+    (!superseded.is_empty()).then_some(Step::TakeOver(superseded))
 }
 
 /// The next step until all new volumes exist. These steps change nothing that the cluster uses.
@@ -190,7 +193,10 @@ fn replace_masters(restore: &Restore, inventory: &Inventory) -> Option<Step> {
     let unsaved = main
         .flat_map(|(_, member)| &member.old)
         .filter(|id| !restore.way_back.contains_key(id));
-    // etcd has never run on a volume that still has the tag of a restore.
+    // etcd has never run on a volume that still has the tag of a restore. The next stage removes that tag.
+    if restore.stage == Stage::StartingEtcd {
+        return None;
+    }
     let has_data = |old: &Volume| is_usable(old) && !old.tags.contains_key(RESTORE);
     inventory.ids_where(unsaved, has_data).map(Step::Snapshot)
 }
@@ -214,7 +220,8 @@ fn await_etcd(restore: &Restore, inventory: &Inventory, now: Timestamp) -> Step 
         restore.step,
         Some(Step::Wait(Wait::Attachment(_) | Wait::Backups(_)))
     );
-    let is_late = has_waited && now >= restore.progressed_at + WAIT_MAX;
+    let gives_up_at = (restore.progressed_at + WAIT_MAX).min(restore.stage_began_at + STARTING_MAX);
+    let is_late = has_waited && now >= gives_up_at;
     let (unattached, mut backups) = (
         unattached(restore, inventory),
         backups_since_start(restore, inventory, now),

@@ -318,6 +318,12 @@ fn a_restore_waits_ten_minutes_for_the_backups_of_kops() {
     assert_snapshot!(next(After::Attachment, |s| s.stay(9)), @"Wait:Backups:[main]");
     assert_snapshot!(next(After::Attachment, |s| s.stay(10)), @"Finish:silent:[main]");
     assert_snapshot!(next(After::Retire, |s| s.stay(10)), @"Finish:silent:[main]");
+    // The masters come and go, so what it waits for has only just changed.
+    let flapping = |s: &mut State| {
+        s.stay(150);
+        s.restore.progressed_at = s.now;
+    };
+    assert_snapshot!(next(After::Attachment, flapping), @"Finish:silent:[main]");
     // Copies have no new revision that a backup could show.
     assert_snapshot!(next(After::Attachment, |s| s.restore.plan.data = None), @"Finish:silent:[]");
     let s3_is_down = |minutes| {
@@ -439,4 +445,37 @@ fn a_plan_is_current_for_an_hour_unless_another_restore_comes_between() {
             "{other:?} {now}"
         );
     }
+}
+
+/// Otherwise the earlier restore could tag them a moment later, and both would end as replaced.
+#[test]
+fn a_restore_begins_with_the_volumes_of_earlier_ones() {
+    let mut cluster = example::cluster(&[MAIN]);
+    let earlier = Restore::new(
+        Plan {
+            id: "r-4".into(),
+            ..plan()
+        },
+        time("08:00"),
+    );
+    let (key, settings) = (MemberKey::new(MAIN, "a"), example::settings());
+    let mut theirs = cluster.volumes[0].clone();
+    (theirs.id, theirs.tags) = (
+        "theirs".into(),
+        crate::tags::at_creation(&theirs.tags, &key, &earlier, &settings),
+    );
+    cluster.volumes.push(theirs);
+    let restore = after_other_restores(&plan(), &cluster, time("07:30"));
+    assert!(restore.has_volume(&"theirs".into()));
+    assert!(restore.started_at > earlier.started_at);
+}
+
+#[test]
+fn untagging_an_old_volume_again_does_not_leave_the_last_stage() {
+    let State {
+        mut restore, now, ..
+    } = State::new(After::Attachment);
+    restore.begin_stage(Stage::StartingEtcd, now);
+    restore.begin_step(&Step::Untag(["main-a".into()].into()), now);
+    assert_eq!(restore.stage, Stage::StartingEtcd);
 }

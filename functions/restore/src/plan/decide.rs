@@ -120,7 +120,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         event: (*event).clone(),
         began_at,
         made_at: now,
-        remains: remains(situation, &backup),
+        remains: remains(situation, &backup, began_at),
         backup,
         data,
         members,
@@ -136,12 +136,13 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     Ok(plan)
 }
 
-/// What may have newer data than the backup.
+/// What may have newer data than the backup: a volume, or a snapshot that could not be read when the plan began.
 fn remains(
     Situation {
         event, inventory, ..
     }: &Situation,
     backup: &Backup,
+    began_at: Timestamp,
 ) -> Option<Remains> {
     let mut volumes = inventory.volumes_by_member(&event.cluster).into_iter();
     if let Some((_, of_member)) = volumes.find(|(key, _)| key.is_main()) {
@@ -151,7 +152,9 @@ fn remains(
     Backup::of_cluster(&etcd, &[])
         .into_iter()
         .find_map(|other| match other.id {
-            BackupId::Snapshot(id) if other.is_pending && other.at >= backup.at => {
+            BackupId::Snapshot(id)
+                if other.at >= backup.at && (other.is_pending || other.at >= began_at) =>
+            {
                 Some(Remains::PendingSnapshot(id))
             }
             _ => None,

@@ -78,6 +78,11 @@ fn a_cluster_is_lost_if_nothing_can_have_newer_data() {
     assert_snapshot!(plan(remains, |c, _| c.volumes.iter_mut().for_each(|v| v.tags.retain(|key, _| key == NAME))), @"Volume:main-a");
     assert_snapshot!(plan(remains, pending("06:30")), @"PendingSnapshot:snap-main-b");
     assert_snapshot!(plan(remains, pending("05:30")), @"lost");
+    // It was taken and completed while the plan read its backup.
+    assert_snapshot!(plan(remains, |c, _| {
+        c.lose("main");
+        c.snapshots[2].started = time("23:00");
+    }), @"PendingSnapshot:snap-main-b");
 }
 
 #[test]
