@@ -54,12 +54,6 @@ def blocks(page: str, heading: str = "", language: str = "sh") -> list[str]:
     return [textwrap.dedent(block) for block in re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)]
 
 
-def runbook_functions(cluster: str) -> str:
-    """The shell functions in docs/runbook.md, for this cluster."""
-    _, functions = blocks("docs/runbook.md", "1. Set up your shell")
-    return f"CLUSTER={cluster}\n{functions}"
-
-
 def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str:
     """Returns what the script prints. Raises CalledProcessError if it fails.
 
