@@ -196,7 +196,7 @@ def test_cancel_is_refused_while_masters_are_replaced(aws, cluster):
     aws.wait(until=lambda: "TerminateInstances" in changes(aws))
     error = refusal(ask, aws, cluster, "cancel")
     assert error.type == "RestoreInProgress"
-    assert '"action":"plan"' in error.message
+    assert invoke_offered(aws, error.message)["stage"] == "planned"
     assert_runs_on(aws, cluster, volumes_of(running.result()))
     assert refusal(ask, aws, cluster, "cancel").type == "RestoreNotFound"
 
