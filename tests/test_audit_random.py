@@ -15,7 +15,7 @@ from images import put_on, replaced_image
 from restore_helpers import carry_out
 from restore_rules import invoke_offered, run_commands
 
-DAYS = int(os.environ.get("DAYS", "20"))
+DAYS = int(os.environ.get("DAYS", 60))
 
 
 class Day:

@@ -347,3 +347,29 @@ def test_converge_with_the_default_settings_leaves_the_policy_of_a_stack_alone(a
     run(aws, "converge --local", 3)
     assert invoke_offered(aws, refused.stderr)["outcome"] != "drifted"
     assert len(writes(aws)) == calls
+
+
+def test_exit_codes_never_claim_a_restore_that_does_not_serve(aws, cluster):
+    drill = answer_of(aws, f"drill {NAME}")["restore_id"]
+    assert answer_of(aws, f"restore {NAME} --id {drill} --yes", 1)["errorType"] == "RestoreNotFound"
+
+    aws.first_backup_seconds = (5000, 5000)
+    assert aws.plan_and_restore({"cluster": NAME})["serves"] is False
+    run(aws, f"status {NAME} --watch", 1)
+
+
+def test_an_interrupted_restore_without_a_stack_is_found_again_and_not_left_behind(aws, cluster):
+    aws.has_stack = False
+    command = start(aws, f"restore {NAME} --at 5m --yes")
+    wait_for_call(aws, "CreateVolume")
+    command.kill()
+    aws.advance(minutes=2)
+    status = answer_of(aws, f"status {NAME}")
+    assert f"--id {status['restore_id']} --yes" in status["warnings"][-1]
+    # The time is another one by now, but it leads to the same backup.
+    assert answer_of(aws, f"restore {NAME} --at 5m")["restore_id"] == status["restore_id"]
+
+    aws.advance(hours=3)
+    run(aws, f"restore {NAME} --yes")
+    assert_is_restored(aws, cluster)
+    assert not [id for id, tags in aws.ec2.tags.items() if tags.get("etcd-backup/unused") == status["restore_id"]]

@@ -126,12 +126,11 @@ async fn status(
     let mut status: Status = ui
         .during("Asking for the status", &account.aws, account.send(&event))
         .await?;
-    let is_watched = watch && status.progress.is_some();
-    if is_watched {
+    if watch && status.progress.is_some() {
         status = watch::until_over(&status, account, ui).await?;
     }
     ui.status(&status);
-    Ok(if is_watched {
+    Ok(if watch && status.stage != Stage::Planned {
         watch::exit_code(&status)
     } else {
         Exit::Success

@@ -119,6 +119,21 @@ impl Ui {
         }
     }
 
+    /// Says where things stand after Ctrl-C.
+    pub fn interrupted(&self, text: &str) {
+        self.note(&format!("\nInterrupted. {text}"));
+        if self.format == Format::Json {
+            let (error_type, error_message) = ("Interrupted".to_owned(), text.to_owned());
+            self.result(
+                &Failure {
+                    error_type,
+                    error_message,
+                },
+                "",
+            );
+        }
+    }
+
     /// Whether a person can answer a question.
     pub fn can_ask(&self) -> bool {
         io::stdin().is_terminal() && io::stderr().is_terminal()

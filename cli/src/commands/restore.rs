@@ -74,6 +74,13 @@ pub async fn run(arguments: Arguments, account: &Account<'_>, ui: &Ui) -> Result
             .await?
         }
     };
+    if offered.seconds.is_some() {
+        let message = format!(
+            "{} is a drill, which restores nothing. To restore, leave --id out.",
+            offered.restore_id
+        );
+        return Err(Failure::new(ErrorKind::RestoreNotFound, message));
+    }
     let can_be_carried_out = offered.stage == Stage::Planned && offered.problem.is_none()
         || offered.stage.is_unfinished();
     if !can_be_carried_out {
@@ -138,9 +145,22 @@ async fn plan_or_unfinished(
             latest => Some(latest?).filter(|latest| latest.stage.is_unfinished()),
         };
     }
-    let same = unfinished.filter(|unfinished| unfinished.options == event.options());
-    match same {
-        Some(unfinished) => Ok(unfinished),
-        None => watch::repeat_if_lost(&event, account).await,
+    if let Some(same) = unfinished.take_if(|unfinished| unfinished.options == event.options()) {
+        return Ok(same);
     }
+    let plan = watch::repeat_if_lost(&event, account).await?;
+    // `--at 90m` means a later time in each run.
+    let does_the_same = |unfinished: &Status| {
+        let others = |status: &Status| {
+            Vec::from_iter(
+                status
+                    .options
+                    .clone()
+                    .into_iter()
+                    .filter(|(name, _)| name != "at"),
+            )
+        };
+        unfinished.backup.id == plan.backup.id && others(unfinished) == others(&plan)
+    };
+    Ok(unfinished.filter(does_the_same).unwrap_or(plan))
 }

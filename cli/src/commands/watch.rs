@@ -112,7 +112,7 @@ pub async fn until_over(first: &Status, account: &Account<'_>, ui: &Ui) -> Resul
 pub async fn say_where_things_stand(account: &Account<'_>, ui: &Ui) {
     ui.end_line(false);
     let Some(watched) = account.watched.take() else {
-        return ui.note("\nInterrupted. No restore has begun.");
+        return ui.interrupted("No restore has begun.");
     };
     let command = |action| {
         account.commands().send(&Event {
@@ -156,5 +156,5 @@ pub async fn say_where_things_stand(account: &Account<'_>, ui: &Ui) {
             ),
         },
     };
-    ui.note(&format!("\nInterrupted. {text}"));
+    ui.interrupted(&text);
 }

@@ -50,7 +50,10 @@ pub fn findings(context: &Context) -> Vec<Finding> {
         findings.extend(volumes::volume_missing(context, cluster));
         findings.extend(drill_failed(context, cluster));
         if cluster.etcd.volumes.is_empty() {
-            if cluster.has_masters && cluster.is_restorable(context.now) == Some(false) {
+            if cluster.has_masters
+                && cluster.is_restorable(context.now) == Some(false)
+                && cluster.failed_drill().is_none()
+            {
                 findings.extend(not_restorable(context, cluster));
             }
             continue;

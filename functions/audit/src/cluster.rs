@@ -154,11 +154,14 @@ impl<'a> ClusterBackups<'a> {
 
     /// Whether it could be restored at the latest check. `None` if there was none for two days.
     pub fn is_restorable(&self, now: Timestamp) -> Option<bool> {
+        if self.failed_drill().is_some() {
+            return Some(false);
+        }
         let check = self
             .check
             .as_ref()
             .filter(|check| now <= check.began_at + CHECKED_WITHIN)?;
-        Some(check.outcome.is_ok() && self.failed_drill().is_none())
+        Some(check.outcome.is_ok())
     }
 
     /// When the last restore ended, or began if it is unfinished.

@@ -177,8 +177,8 @@ pub async fn take(
         .iter()
         .map(|taken| format!("\n  {}/{}: {}", taken.etcd_cluster, taken.member, taken.id));
     let text = format!(
-        "These snapshots have the etcd volumes of {cluster} as they are now:{}\nAs soon as EC2 has completed them, this shows \
-         what a restore would do:\n{}",
+        "These snapshots have the etcd volumes of {cluster} as they are now:{}\nTo see what a restore would \
+         do:\n{}",
         String::from_iter(lines),
         context.commands.send(&Event::new(Action::Plan, cluster))
     );

@@ -214,6 +214,10 @@ async fn restore_by_id(
         carry_out::go_on(context, restores, id).await?
     } else {
         let plan = plans.entries.iter().find(|plan| plan.id == *id);
+        if plan.is_some() {
+            // A forgotten restore deletes what it has created. If it were only replaced, that would stay.
+            carry_out::end_if_idle(context, restores).await?;
+        }
         carry_out::start(
             context,
             plan.ok_or(Problem::RestoreNotFound(id.clone()))?,

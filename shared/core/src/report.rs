@@ -17,8 +17,6 @@ use crate::step::{Step, Wait, progress};
 use crate::tags::volume_name;
 use crate::text::{NO_KOPS, count, duration, list, with_age};
 
-/// The schedule goes on with each restore every minute.
-const WORKED_ON_EVERY: SignedDuration = SignedDuration::from_mins(3);
 /// After this time, the status says what to look at.
 const WAIT_IS_LONG: SignedDuration = SignedDuration::from_mins(5);
 
@@ -91,8 +89,11 @@ impl Report<'_> {
             table(&self.restore_rows(restore))
         );
         if restore.is_running() {
-            status.summary += &self.activity(record, restore);
-            status.warnings.extend(self.delays(restore));
+            status.summary += &format!("\n\nNow: {}", progress(restore).what);
+            if self.has_schedule && !self.is_abandoned(record, restore) {
+                status.summary += "\nIt goes on by itself.";
+            }
+            status.warnings.extend(self.delays(record, restore));
         }
         if record.latest() == Some(restore) && !restore.is_drill {
             status.next_steps = match restore.stage {
@@ -216,7 +217,7 @@ impl Report<'_> {
     }
 
     /// Warnings that say why a running restore makes no progress.
-    fn delays(self, restore: &Restore) -> Vec<String> {
+    fn delays(self, record: &Record<Restore>, restore: &Restore) -> Vec<String> {
         let mut delays = Vec::new();
         if let Some(Step::Wait(wait)) = &restore.step
             && self.now >= restore.progressed_at + WAIT_IS_LONG
@@ -232,21 +233,23 @@ impl Report<'_> {
                 utc(*since)
             ));
         }
+        if self.is_abandoned(record, restore) {
+            let go_on = self.about(Action::Restore, &restore.plan);
+            delays.push(format!(
+                "Nobody has worked on it for a while. This goes on with it:\n{go_on}"
+            ));
+        }
         delays
     }
 
-    /// The lines that say what a running restore does, and whether somebody works on it.
-    fn activity(self, record: &Record<Restore>, restore: &Restore) -> String {
-        let mut text = format!("\n\nNow: {}", progress(restore).what);
-        let worked_until = record.locked_until.unwrap_or_default();
-        if self.now >= worked_until.max(restore.started_at) + WORKED_ON_EVERY && !restore.is_drill {
-            let go_on = self.about(Action::Restore, &restore.plan);
-            text +=
-                &format!("\nNobody has worked on it for 3 minutes. This goes on with it:\n{go_on}");
-        } else if self.has_schedule {
-            text += "\nIt goes on by itself.";
-        }
-        text
+    /// Whether the schedule should have gone on with a running restore by now, or the command that worked on it has ended.
+    fn is_abandoned(self, record: &Record<Restore>, restore: &Restore) -> bool {
+        let worked_until = record
+            .locked_until
+            .unwrap_or_default()
+            .max(restore.started_at);
+        let usual_gap = SignedDuration::from_secs(if self.has_schedule { 180 } else { 30 });
+        self.now >= worked_until + usual_gap && !restore.is_drill
     }
 
     fn what_to_look_at(self, restore: &Restore, wait: &Wait) -> String {
