@@ -1,6 +1,6 @@
-"""Audits clusters daily for some weeks while random things happen to them. Every finding must be true, and none missing.
+"""Audits clusters daily for 60 days while random things happen to them. Every finding must be true, and none missing.
 
-    SEEDS=20 DAYS=60 .venv/bin/python -m pytest -n 2 tests/test_audit_random.py
+    SEEDS=20 .venv/bin/python -m pytest -n 2 tests/test_audit_random.py
 """
 
 import os
@@ -15,7 +15,7 @@ from images import put_on, replaced_image
 from restore_helpers import carry_out
 from restore_rules import invoke_offered, run_commands
 
-DAYS = int(os.environ.get("DAYS", 60))
+DAYS = 60
 
 
 class Day:
