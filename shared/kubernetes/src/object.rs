@@ -1,0 +1,195 @@
+//! Turns an object as Kubernetes stores it into the JSON that its API shows.
+//!
+//! Built-in kinds are stored as protobuf, and all others as JSON. No error quotes a part of an object.
+
+mod budget;
+mod definition;
+mod protobuf;
+mod schema;
+
+use etcd_data::protobuf::Malformed;
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use thiserror::Error;
+
+use self::budget::{Budget, check_json};
+use self::protobuf::Envelope;
+use self::schema::SCHEMA;
+
+/// This isn't valid base64, so the API server refuses a Secret that has it.
+const HIDDEN: &str = "(hidden)";
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// A Kubernetes object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Object {
+    /// Always a JSON object. It has `managedFields`, but no `resourceVersion`, because that isn't stored.
+    pub json: Value,
+    /// How many fields are missing in `json`, because they are from a newer Kubernetes.
+    pub unknown_fields: usize,
+}
+
+/// Why a stored value can't be shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum Unreadable {
+    /// Only the API server has the key.
+    #[error("encrypted at rest")]
+    Encrypted,
+    /// For example CBOR, or an object that is far larger or deeper than real ones. An API server may be able to read it.
+    #[error("stored in an unknown format")]
+    UnknownFormat,
+    /// No API server can read it.
+    #[error("damaged")]
+    Broken,
+}
+
+impl From<Malformed> for Unreadable {
+    fn from(_: Malformed) -> Self {
+        Self::Broken
+    }
+}
+
+enum Format<'a> {
+    Protobuf(Envelope<'a>),
+    Json,
+}
+
+fn format(stored: &[u8]) -> Result<Format<'_>, Unreadable> {
+    if let Some(envelope) = stored.strip_prefix(b"k8s\0") {
+        Ok(Format::Protobuf(Envelope::open(envelope)?))
+    } else if stored.starts_with(b"k8s:enc:") {
+        Err(Unreadable::Encrypted)
+    } else {
+        match stored.trim_ascii_start() {
+            [b'{', ..] => Ok(Format::Json),
+            [] => Err(Unreadable::Broken),
+            _ => Err(Unreadable::UnknownFormat),
+        }
+    }
+}
+
+/// Decodes a stored value. A CustomResourceDefinition is converted to `v1`.
+///
+/// Of a built-in kind that is too new, this gives only `apiVersion`, `kind` and `metadata`, and counts the other fields.
+pub fn decode(stored: &[u8]) -> Result<Object, Unreadable> {
+    match format(stored)? {
+        Format::Protobuf(envelope) => envelope.decode(),
+        Format::Json => {
+            let mut budget = Budget::default();
+            let mut json = budget.parse(stored)?;
+            definition::convert(&mut json, &mut budget)?;
+            Ok(Object {
+                json,
+                unknown_fields: 0,
+            })
+        }
+    }
+}
+
+/// Decodes only `metadata`, without the `fieldsV1` of `managedFields`. The annotations may have values of a Secret.
+pub fn metadata(stored: &[u8]) -> Result<Value, Unreadable> {
+    #[derive(Deserialize)]
+    struct Head {
+        #[serde(default)]
+        metadata: Value,
+    }
+    match format(stored)? {
+        Format::Protobuf(envelope) => envelope.metadata(),
+        Format::Json => {
+            let Head { mut metadata } = Budget::default().parse(stored)?;
+            if let Some(Value::Array(managers)) = metadata.get_mut("managedFields") {
+                for manager in managers.iter_mut().filter_map(Value::as_object_mut) {
+                    manager.remove("fieldsV1");
+                }
+            }
+            Ok(metadata)
+        }
+    }
+}
+
+/// Checks that a value is well-formed, without building any JSON. Unknown kinds and fields pass.
+pub fn check(stored: &[u8]) -> Result<(), Unreadable> {
+    match format(stored)? {
+        Format::Protobuf(envelope) => Ok(envelope.check()?),
+        Format::Json => check_json(stored),
+    }
+}
+
+/// The kind of a stored object, if it is readable and has a valid one. Such a kind is safe to print.
+pub fn kind_of(stored: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Head {
+        kind: String,
+    }
+    let kind = match format(stored).ok()? {
+        Format::Protobuf(envelope) => envelope.kind.to_owned(),
+        Format::Json => serde_json::from_slice::<Head>(stored).ok()?.kind,
+    };
+    let is_plain = kind
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    (is_plain && (1..64).contains(&kind.len())).then_some(kind)
+}
+
+/// The groups and names of the kinds that are stored as protobuf, sorted. The core group is empty.
+pub fn known_kinds() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let group = |version: &'static str| version.split_once('/').map_or("", |(group, _)| group);
+    let kinds = SCHEMA
+        .kinds
+        .keys()
+        .map(|&(version, kind)| (group(version), kind));
+    kinds.sorted().dedup()
+}
+
+impl Object {
+    /// Replaces the values of a Secret, and the annotations that repeat them. Returns whether there were any.
+    pub fn hide_secret_values(&mut self) -> bool {
+        let is_in_group = self.json["apiVersion"]
+            .as_str()
+            .is_some_and(|version| version.contains('/'));
+        if self.json["kind"] != "Secret" || is_in_group {
+            return false;
+        }
+        let mut has_hidden = false;
+        let mut hide = |value: &mut Value| {
+            *value = HIDDEN.into();
+            has_hidden = true;
+        };
+        for field in ["data", "stringData"] {
+            match self.json.get_mut(field) {
+                Some(Value::Object(values)) => values.values_mut().for_each(&mut hide),
+                Some(Value::Null) | None => {}
+                Some(other) => hide(other),
+            }
+        }
+        if let Some(Value::Object(annotations)) = self.json.pointer_mut("/metadata/annotations") {
+            for (name, value) in annotations {
+                // Other tools, such as kapp, also keep a copy of what they have applied.
+                let text = value.as_str().unwrap_or_default();
+                if name == LAST_APPLIED
+                    || text.contains("\"data\"")
+                    || text.contains("\"stringData\"")
+                {
+                    hide(value);
+                }
+            }
+        }
+        has_hidden
+    }
+}
+
+/// Writes one YAML document that kubectl reads back unchanged. It ends with a line break.
+///
+/// # Panics
+///
+/// If JSON can't express the value.
+pub fn yaml(value: &impl Serialize) -> String {
+    serde_saphyr::to_string(value).expect("YAML can express what JSON can")
+}
+
+/// The warning for an object with this many unknown fields.
+pub fn missing_fields_note(count: usize) -> String {
+    let fields_are = if count == 1 { "field is" } else { "fields are" };
+    format!("stored by a newer Kubernetes; {count} {fields_are} missing")
+}

@@ -1,0 +1,139 @@
+//! The table of Kubernetes' messages and their fields. `make_schema.py` makes it, and explains its columns.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use itertools::Itertools;
+
+const OBJECT_META: &str = "meta.k8s.io/v1.ObjectMeta";
+
+pub static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::parse(include_str!("schema.tsv")));
+
+/// The position of a message in the table.
+pub type Message = usize;
+
+pub struct Schema {
+    /// The fields of each message, by their numbers.
+    messages: Vec<Vec<Option<Field>>>,
+    /// The message of each apiVersion and kind.
+    pub kinds: HashMap<(&'static str, &'static str), Message>,
+    /// What all kinds have in common: the field `metadata`.
+    pub any_kind: Message,
+}
+
+#[derive(Clone, Copy)]
+pub struct Field {
+    /// The name in JSON. It is empty if the fields of this message belong to the enclosing one.
+    pub name: &'static str,
+    pub shape: Shape,
+    pub of: Type,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Shape {
+    /// A zero is left out.
+    One,
+    /// A zero counts, as in `replicas: 0`.
+    Kept,
+    List,
+    Map,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Type {
+    Bool,
+    Int,
+    String,
+    Bytes,
+    Strings,
+    Quantity,
+    IntOrString,
+    RawExtension,
+    FieldsV1,
+    Time,
+    MicroTime,
+    Message(Message),
+}
+
+impl Schema {
+    fn parse(table: &'static str) -> Self {
+        let mut positions = HashMap::new();
+        let mut position = |name| {
+            let next = positions.len();
+            *positions.entry(name).or_insert(next)
+        };
+        let mut fields = Vec::new();
+        let mut kinds = HashMap::new();
+        for line in table.lines().filter(|line| !line.starts_with('#')) {
+            let [message, number, name, shape, of] =
+                line.split('\t').collect_array().expect("five columns");
+            // Templates have metadata, too.
+            if of == OBJECT_META && !message.ends_with("Spec") {
+                kinds.insert(message.rsplit_once('.').expect("a kind"), position(message));
+            }
+            let shape = match shape {
+                "one" => Shape::One,
+                "kept" => Shape::Kept,
+                "list" => Shape::List,
+                _ => Shape::Map,
+            };
+            let of = match of {
+                "bool" => Type::Bool,
+                "int" => Type::Int,
+                "string" => Type::String,
+                "bytes" => Type::Bytes,
+                "Strings" => Type::Strings,
+                "Quantity" => Type::Quantity,
+                "IntOrString" => Type::IntOrString,
+                "RawExtension" => Type::RawExtension,
+                "FieldsV1" => Type::FieldsV1,
+                "Time" => Type::Time,
+                "MicroTime" => Type::MicroTime,
+                message => Type::Message(position(message)),
+            };
+            let number: usize = number.parse().expect("a number");
+            fields.push((position(message), number, Field { name, shape, of }));
+        }
+        let metadata = Field {
+            name: "metadata",
+            shape: Shape::One,
+            of: Type::Message(position(OBJECT_META)),
+        };
+        let any_kind = position("");
+        fields.push((any_kind, 1, metadata));
+        let mut messages = vec![Vec::new(); positions.len()];
+        for (message, number, field) in fields {
+            let fields = &mut messages[message];
+            fields.resize(fields.len().max(number + 1), None);
+            fields[number] = Some(field);
+        }
+        Self {
+            messages,
+            kinds,
+            any_kind,
+        }
+    }
+
+    pub fn field(&self, message: Message, number: u64) -> Option<Field> {
+        *self.messages[message].get(usize::try_from(number).ok()?)?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The decoder relies on this: no value can make its recursion deep.
+    #[test]
+    fn no_message_contains_itself() {
+        fn descend(message: Message, depth: usize) {
+            assert!(depth < 20);
+            for field in SCHEMA.messages[message].iter().flatten() {
+                if let Type::Message(inner) = field.of {
+                    descend(inner, depth + 1);
+                }
+            }
+        }
+        SCHEMA.kinds.values().for_each(|&kind| descend(kind, 0));
+    }
+}
