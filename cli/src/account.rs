@@ -194,8 +194,16 @@ impl<'a> Account<'a> {
     }
 
     async fn handle_here(&self, function: Function, event: Value) -> Result<Value, Failure> {
-        let Local { settings, identity } =
-            self.local.get_or_try_init(|| self.set_up_here()).await?;
+        let is_first = !self.local.initialized();
+        let Local { settings, identity } = self.local().await?;
+        if is_first {
+            let place = format!("in {} of account {}", self.aws.region(), identity.account);
+            self.ui.note(&if self.options.local {
+                format!("This runs here, with your credentials, {place}.")
+            } else {
+                format!("No stack {place}, so this runs here, with your credentials.")
+            });
+        }
         let (aws, settings, now) = (self.aws.clone(), settings.clone(), Timestamp::now());
         let invocation = Invocation {
             event,
@@ -223,6 +231,15 @@ impl<'a> Account<'a> {
         })
     }
 
+    /// The settings for work that is done here.
+    pub async fn settings(&self) -> Result<&Settings, Failure> {
+        Ok(&self.local().await.map_err(advise_on_expiry)?.settings)
+    }
+
+    async fn local(&self) -> Result<&Local, Failure> {
+        self.local.get_or_try_init(|| self.set_up_here()).await
+    }
+
     /// The settings are the defaults. The environment variables of the functions aren't read.
     async fn set_up_here(&self) -> Result<Local, Failure> {
         let state_stores = Vec::from_iter(self.options.state_store()?);
@@ -231,12 +248,6 @@ impl<'a> Account<'a> {
             self.aws.region(),
         );
         let file = state_folder()?.join(format!("etcd-backup/{}-{region}.json", identity.account));
-        let place = format!("in {region} of account {}", identity.account);
-        self.ui.note(&if self.options.local {
-            format!("This runs here, with your credentials, {place}.")
-        } else {
-            format!("No stack {place}, so this runs here, with your credentials.")
-        });
         let settings = Settings {
             records: Some(RecordsPlace::File(file)),
             state_stores,

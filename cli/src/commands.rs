@@ -2,7 +2,11 @@
 
 mod audit;
 mod backup;
+mod changes;
 mod converge;
+mod diff;
+mod download;
+mod get;
 mod restore;
 pub mod watch;
 
@@ -14,6 +18,7 @@ use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::Stage;
 
 use crate::account::Account;
+use crate::source::Reader;
 use crate::ui::{Ui, print};
 use crate::{Cli, Exit, Failure};
 
@@ -21,6 +26,8 @@ use crate::{Cli, Exit, Failure};
 pub enum Command {
     #[command(flatten)]
     Online(Online),
+    #[command(flatten)]
+    Look(Look),
     #[command(flatten)]
     Offline(Offline),
 }
@@ -50,6 +57,17 @@ pub enum Online {
     Audit(audit::Arguments),
     /// Show what differs in the DLM policy that takes the snapshots, and in its IAM role
     Converge(converge::Arguments),
+}
+
+/// The commands that look into backups. They only need AWS to read those of a cluster.
+#[derive(Subcommand)]
+pub enum Look {
+    /// Show what is in a backup, or some of its objects
+    Get(get::Arguments),
+    /// Show which objects were created, changed and deleted between two backups
+    Diff(diff::Arguments),
+    /// Save a backup as a file for etcdutl snapshot restore. It has all Secrets
+    Download(download::Arguments),
 }
 
 #[derive(Subcommand)]
@@ -86,7 +104,7 @@ impl OfRestore {
     }
 }
 
-fn cluster_name(text: &str) -> Result<ClusterName, &'static str> {
+pub fn cluster_name(text: &str) -> Result<ClusterName, &'static str> {
     let name = Some(ClusterName::from(text)).filter(ClusterName::is_valid);
     name.ok_or("expected the cluster's name, for example k8s.mycompany.tld")
 }
@@ -113,6 +131,16 @@ impl Online {
             Self::Backup(OfCluster { cluster }) => backup::run(&cluster, account, ui).await,
             Self::Audit(arguments) => audit::run(arguments, account, ui).await,
             Self::Converge(arguments) => converge::run(arguments, account, ui).await,
+        }
+    }
+}
+
+impl Look {
+    pub async fn run(self, reader: &Reader<'_>, ui: &Ui) -> Result<Exit, Failure> {
+        match self {
+            Self::Get(arguments) => get::run(arguments, reader, ui).await,
+            Self::Diff(arguments) => diff::run(arguments, reader, ui).await,
+            Self::Download(arguments) => download::run(arguments, reader, ui).await,
         }
     }
 }
@@ -217,6 +245,9 @@ fn markdown(cli: &clap::Command) -> String {
             .map(|value| match value.get_action() {
                 clap::ArgAction::Append => {
                     format!(" [{}…]", value.get_id().as_str().to_uppercase())
+                }
+                _ if !value.is_required_set() => {
+                    format!(" [{}]", value.get_id().as_str().to_uppercase())
                 }
                 _ => format!(" {}", value.get_id().as_str().to_uppercase()),
             });

@@ -1,10 +1,12 @@
 //! The program `etcd-backup`.
 //!
 //! Each file in [`commands`] turns its arguments into events, and shows the answers with [`ui`]. [`account`] decides where an
-//! event is handled: by the stack's function, or by the same code in this process.
+//! event is handled: by the stack's function, or by the same code in this process. The commands that look into backups
+//! always run here, and get their data from [`source`].
 
 mod account;
 mod commands;
+mod source;
 mod time;
 mod ui;
 
@@ -13,10 +15,13 @@ use std::process::exit;
 use clap::{Args, Parser, ValueEnum};
 use etcd_backup_core::error::{Error, ErrorKind};
 use etcd_backup_core::settings::S3Folder;
+use etcd_data::ReadError;
+use futures::TryFutureExt;
 use serde::{Deserialize, Serialize};
 
 use crate::account::Account;
 use crate::commands::Command;
+use crate::source::Reader;
 use crate::ui::Ui;
 
 /// Restores the etcd of kops clusters on AWS, from kops's own backups or from snapshots.
@@ -73,6 +78,7 @@ struct Options {
 enum Format {
     Text,
     Json,
+    Yaml,
 }
 
 /// The exit codes. clap ends with 2 after wrong usage.
@@ -113,6 +119,16 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        let kind = match error {
+            ReadError::Unreadable(_) => ErrorKind::FileError,
+            _ => ErrorKind::BackupDamaged,
+        };
+        Self::new(kind, error.to_string())
+    }
+}
+
 impl Options {
     /// The state store. Only work that is done here needs it, so only that fails if it isn't in S3.
     fn state_store(&self) -> Result<Option<S3Folder>, Failure> {
@@ -146,6 +162,11 @@ async fn main() {
 async fn run(command: Command, options: &Options, ui: &Ui) -> Result<Exit, Failure> {
     let command = match command {
         Command::Offline(command) => return Ok(command.run()),
+        Command::Look(command) => {
+            // These commands change nothing, and compute for seconds without a pause.
+            tokio::spawn(tokio::signal::ctrl_c().map_ok(|()| exit(Exit::Interrupted as i32)));
+            return Box::pin(command.run(&Reader::new(options, ui), ui)).await;
+        }
         Command::Online(command) => command,
     };
     let account = Account::new(options, ui).await;

@@ -11,10 +11,13 @@ use anstyle::{AnsiColor, Style};
 use etcd_backup_aws::Aws;
 use etcd_backup_core::answer::{Progress, Status};
 use etcd_backup_core::restore::Stage;
-use etcd_backup_core::text::is_control;
+use etcd_backup_core::text::{is_control, shown};
+use etcd_backup_kubernetes::object::yaml;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use itertools::Itertools;
 use jiff::Timestamp;
 use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -27,7 +30,7 @@ const RED: Style = AnsiColor::Red.on_default().bold();
 const SECOND: Duration = Duration::from_secs(1);
 
 pub struct Ui {
-    format: Format,
+    pub format: Format,
     /// Whether lines may move. Otherwise there is a new line for each change.
     has_moving_lines: bool,
     line: RefCell<Option<Line>>,
@@ -61,13 +64,54 @@ impl Ui {
         self.end_line(false);
         match self.format {
             Format::Text => print(&heading(text)),
-            Format::Json => print(&serde_json::to_string_pretty(answer).unwrap_or_default()),
+            Format::Json => print_data(&json(answer)),
+            Format::Yaml => print_data(yaml(answer).trim_end_matches('\n')),
+        }
+    }
+
+    /// Prints Kubernetes objects as a `List`, one at a time. This is YAML unless JSON is asked for.
+    pub fn list(
+        &self,
+        objects: impl Iterator<Item = Result<Value, Failure>>,
+    ) -> Result<(), Failure> {
+        self.end_line(false);
+        let mut objects = objects.peekable();
+        if objects.peek().is_none() {
+            self.object(&json!({"apiVersion": "v1", "kind": "List", "items": []}));
+        } else if self.format == Format::Json {
+            print_data("{\n  \"apiVersion\": \"v1\",\n  \"kind\": \"List\",\n  \"items\": [");
+            while let Some(object) = objects.next() {
+                let comma = if objects.peek().is_some() { "," } else { "" };
+                print_data(&format!(
+                    "    {}{comma}",
+                    json(&object?).replace('\n', "\n    ")
+                ));
+            }
+            print_data("  ]\n}");
+        } else {
+            print_data("apiVersion: v1\nkind: List\nitems:");
+            for object in objects {
+                self.object(&Value::from_iter([object?]));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints a Kubernetes object. This is YAML unless JSON is asked for.
+    pub fn object(&self, object: &Value) {
+        self.end_line(false);
+        if self.format == Format::Json {
+            print_data(&json(object));
+        } else {
+            // Further line ends may belong to the last value.
+            let yaml = yaml(object);
+            print_data(yaml.strip_suffix('\n').unwrap_or(&yaml));
         }
     }
 
     /// Prints a plan or a restore as the result of a command.
     pub fn status(&self, status: &Status) {
-        if self.format == Format::Json {
+        if self.format != Format::Text {
             return self.result(status, "");
         }
         self.preview(status);
@@ -85,7 +129,7 @@ impl Ui {
         self.end_line(false);
         match self.format {
             Format::Text => print(&heading(&status.summary)),
-            Format::Json => self.eprint(&heading(&status.summary)),
+            _ => self.eprint(&heading(&status.summary)),
         }
         self.warn(&status.warnings);
         if let Some(problem) = &status.problem {
@@ -100,6 +144,13 @@ impl Ui {
             if self.warnings.borrow_mut().insert(same.to_owned()) {
                 self.eprint(&format!("\n{YELLOW}Warning:{YELLOW:#} {}", safe(warning)));
             }
+        }
+    }
+
+    /// Shows a warning, unless it was shown before.
+    pub fn warning(&self, text: &str) {
+        if self.warnings.borrow_mut().insert(text.to_owned()) {
+            self.eprint(&format!("{YELLOW}Warning:{YELLOW:#} {}", safe(text)));
         }
     }
 
@@ -147,14 +198,21 @@ impl Ui {
     }
 
     /// Shows what is being done, if that takes over a second, and how much data it has moved.
-    pub async fn during<T>(&self, what: &str, aws: &Aws, work: impl Future<Output = T>) -> T {
-        let (mut work, before) = (pin!(work), aws.transferred_bytes());
+    pub async fn during<T>(
+        &self,
+        what: &str,
+        aws: impl Into<Option<&Aws>>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let aws = aws.into();
+        let transferred_bytes = || aws.map_or(0, Aws::transferred_bytes);
+        let (mut work, before) = (pin!(work), transferred_bytes());
         loop {
             if let Ok(done) = timeout(SECOND, &mut work).await {
                 self.end_line(false);
                 return done;
             }
-            let bytes = aws.transferred_bytes() - before;
+            let bytes = transferred_bytes() - before;
             let moved = (bytes > 0).then(|| HumanBytes(bytes).to_string());
             self.show(None, what, &moved.unwrap_or_default());
         }
@@ -256,6 +314,47 @@ fn titles(stage: Stage) -> (&'static str, &'static str) {
 /// Writes a line to standard output. It is no error if nobody reads it, as in `| head`.
 pub fn print(text: &str) {
     let _ = writeln!(anstream::stdout(), "{text}");
+}
+
+/// Like [`print`], but for JSON and YAML, which must stay as they are.
+fn print_data(text: &str) {
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+/// JSON in which no character controls the terminal.
+fn json(value: &impl Serialize) -> String {
+    let mut json = String::new();
+    for character in serde_json::to_string_pretty(value)
+        .unwrap_or_default()
+        .chars()
+    {
+        if is_control(character) && character != '\n' {
+            json += &format!("\\u{:04x}", character as u32);
+        } else {
+            json.push(character);
+        }
+    }
+    json
+}
+
+/// Lines with columns, as kubectl prints them. The cells may come from outside.
+pub fn table(rows: &[Vec<String>]) -> String {
+    let mut widths = Vec::new();
+    for row in rows {
+        widths.resize(widths.len().max(row.len()), 0);
+        for (width, cell) in widths.iter_mut().zip(row) {
+            // One very long name must not make all lines long.
+            *width = cell.chars().count().min(80).max(*width);
+        }
+    }
+    let line = |row: &Vec<String>| {
+        let mut cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| format!("{:width$}", shown(cell)));
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).join("\n")
 }
 
 /// A text whose first line is bold.

@@ -22,7 +22,8 @@ use crate::state_store;
 pub struct Catalog<'a> {
     pub(crate) aws: &'a Aws,
     pub(crate) records: Records<'a>,
-    pub(crate) cluster: ClusterName,
+    /// The cluster's name.
+    pub cluster: ClusterName,
     /// The backups whose verdicts are from this invocation.
     read_now: BTreeSet<BackupId>,
     /// The backup that was read last. There is only room on the disk for one.

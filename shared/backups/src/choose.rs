@@ -29,6 +29,15 @@ pub struct Choice {
 ///
 /// If there is no good backup, or if it is doubtful and the event doesn't ask for it.
 pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
+    let mut choice = newest(catalog, event).await?;
+    choice
+        .warnings
+        .splice(..0, doubts(catalog, event, &choice.backup).await?);
+    Ok(choice)
+}
+
+/// Like [`choose`], but doesn't ask whether etcd had lost its data before that backup.
+pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
     let named = named(catalog, event).await?;
     let is_allowed = |backup: &Backup, _: Option<&str>| match event.backup {
         Some(_) => named.contains(&backup.id),
@@ -60,7 +69,7 @@ pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
         let Some(opened) = catalog.open(backup).await? else {
             continue;
         };
-        let mut warnings = doubts(catalog, event, backup).await?;
+        let mut warnings = Vec::new();
         let passed_over = allowed.unusable(Some(backup));
         if !passed_over.is_empty() {
             warnings.push(Warning::PassedOver(backup.at, passed_over));

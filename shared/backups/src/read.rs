@@ -2,6 +2,8 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use etcd_backup_aws::{Aws, s3};
 use etcd_backup_core::backup::Facts;
@@ -9,8 +11,9 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::folder::{BACKUP, Folder};
 use etcd_backup_core::ids::{SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::version;
+use etcd_backup_kubernetes::contents::Contents;
 use etcd_data::ReadError;
-use etcd_data::database::Database;
+use etcd_data::database::{Database, FILE_BYTES_MAX, begins_like_database};
 use etcd_data::volume::{VolumeInfo, copy_database};
 use flate2::read::GzDecoder;
 use jiff::Timestamp;
@@ -21,8 +24,11 @@ use crate::objects::Objects;
 use crate::snapshot_volume::SnapshotVolume;
 use crate::state_store::etcd_version;
 
-/// In a backup of kops, the SHA-256 of the database is behind it.
+/// In a snapshot by `etcdctl` and in a backup of kops, the SHA-256 of the database is behind it.
 const CHECKSUM_BYTES: u64 = 32;
+/// The size of a database is a multiple of this. So etcd can tell whether a checksum follows.
+const SECTOR_BYTES: u64 = 512;
+const GZIP: [u8; 2] = [0x1f, 0x8b];
 
 /// A good backup, on the disk.
 #[derive(Debug)]
@@ -78,7 +84,7 @@ pub async fn kops_backup(
         is_full: false,
     };
     let file = s3::download(aws, &folder.location, &format!("{name}/etcd.backup.gz")).await?;
-    Ok(in_thread(move || examine(decompress(file)?, info, at)).await?)
+    Ok(in_thread(move || examine(unpack_kops_backup(file)?, info, at)).await?)
 }
 
 /// Does work that takes long on a thread of its own. A panic becomes an error.
@@ -92,36 +98,92 @@ pub async fn in_thread<T: Send + 'static>(
         .unwrap_or_else(|_panic| Err(ReadError::Unsupported(bug.to_owned())))
 }
 
-/// Decompresses a backup of kops, and checks the checksum behind its database.
-fn decompress(compressed: File) -> Result<File, ReadError> {
-    let damaged = || ReadError::Damaged("The file is incomplete, or has a wrong checksum.".into());
-    let mut file = tempfile::tempfile()?;
-    let database_bytes = match io::copy(&mut GzDecoder::new(compressed), &mut file) {
-        Ok(bytes) => bytes.saturating_sub(CHECKSUM_BYTES),
-        // If the disk is full, the backup may still be good.
-        Err(error) if error.raw_os_error().is_some() => return Err(error.into()),
-        Err(_) => return Err(damaged()),
-    };
-    let mut checksum = Vec::new();
-    file.seek(io::SeekFrom::Start(database_bytes))?;
-    file.read_to_end(&mut checksum)?;
-    file.set_len(database_bytes)?;
-    if sha256(&file)? != hex::encode(checksum) {
-        return Err(damaged());
+/// Opens a person's file: a snapshot by `etcdctl`, or a database. Either may be compressed with gzip, as kops does.
+pub fn file(path: &Path) -> Result<Database, ReadError> {
+    // Opening a pipe would wait, and a database can't be read from one.
+    if !path.metadata()?.is_file() {
+        return Err(ReadError::Unreadable("It isn't a regular file.".into()));
     }
+    let (mut file, mut start) = (File::open(path)?, [0; 2]);
+    if file.read_exact_at(&mut start, 0).is_ok() && start == GZIP {
+        file = decompress(file)?;
+    }
+    if !begins_like_database(&file) {
+        return Err(not_a_database());
+    }
+    if file.metadata()?.len() % SECTOR_BYTES == CHECKSUM_BYTES {
+        verify_checksum(&file)?;
+    }
+    Database::open(file)
+}
+
+/// Writes a database as `etcdctl snapshot save` does.
+pub fn write_snapshot(database: &Database, target: &mut File) -> io::Result<()> {
+    let mut file = database.file();
+    let bytes = file.metadata()?.len() / SECTOR_BYTES * SECTOR_BYTES;
+    let checksum = sha256_of_start(file, bytes)?;
+    file.rewind()?;
+    io::copy(&mut file.take(bytes), target)?;
+    target.write_all(&checksum)?;
+    target.sync_all()
+}
+
+fn unpack_kops_backup(compressed: File) -> Result<File, ReadError> {
+    let file = decompress(compressed)?;
+    file.set_len(verify_checksum(&file)?)?;
     Ok(file)
+}
+
+/// A small file can have gigabytes of zeros. So this stops early unless the data begins like a database.
+fn decompress(compressed: File) -> Result<File, ReadError> {
+    let (mut data, file) = (GzDecoder::new(compressed), tempfile::tempfile()?);
+    let mut copy = |bytes_max| {
+        let mut target = io::BufWriter::with_capacity(1 << 20, &file);
+        match io::copy(&mut (&mut data).take(bytes_max), &mut target) {
+            Ok(_) => Ok(target.flush()?),
+            // If the disk is full, the backup may still be good.
+            Err(error) if error.raw_os_error().is_some() => Err(error.into()),
+            Err(_) => Err(incomplete()),
+        }
+    };
+    copy(1 << 20)?;
+    if !begins_like_database(&file) {
+        return Err(not_a_database());
+    }
+    copy(FILE_BYTES_MAX)?;
+    Ok(file)
+}
+
+/// Checks the checksum behind a database. Returns the size of the database in bytes.
+fn verify_checksum(file: &File) -> Result<u64, ReadError> {
+    let bytes = file.metadata()?.len().saturating_sub(CHECKSUM_BYTES);
+    let mut checksum = [0; CHECKSUM_BYTES as usize];
+    file.read_exact_at(&mut checksum, bytes)?;
+    if sha256_of_start(file, bytes)? != checksum {
+        return Err(incomplete());
+    }
+    Ok(bytes)
+}
+
+fn incomplete() -> ReadError {
+    ReadError::Damaged("The file is incomplete, or has a wrong checksum.".into())
+}
+
+fn not_a_database() -> ReadError {
+    ReadError::Damaged("The file isn't a database of etcd.".into())
 }
 
 /// Reads the whole database of a backup that was taken at this time.
 fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadError> {
     let (size_bytes, sha256) = (file.metadata()?.len(), sha256(&file)?);
     let database = Database::open(file)?;
-    let (contents, objects) = (database.contents()?, Objects::read(&database)?);
+    let (summary, contents) = (database.summary()?, Contents::read(&database)?);
+    let objects = Objects::new(&contents);
     let short_name = |name: &String| name.strip_prefix("etcd-").unwrap_or(name).to_owned();
-    let members = contents.members.iter().map(short_name);
+    let members = summary.members.iter().map(short_name);
     let facts = Facts {
         data_at: contents.renewed_at.unwrap_or(at).min(at),
-        revision: contents.revision,
+        revision: summary.revision,
         kubernetes_id: contents.kubernetes_id,
         kubernetes_version: objects.kubernetes_version.clone(),
         namespaces: contents.namespaces,
@@ -143,14 +205,18 @@ fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadEr
 }
 
 /// The SHA-256 of a whole file, in hexadecimal digits.
-pub fn sha256(mut file: &File) -> io::Result<String> {
+pub fn sha256(file: &File) -> io::Result<String> {
+    sha256_of_start(file, u64::MAX).map(hex::encode)
+}
+
+fn sha256_of_start(mut file: &File, bytes: u64) -> io::Result<[u8; 32]> {
     let mut hasher = Hasher::default();
     file.rewind()?;
     io::copy(
-        &mut io::BufReader::with_capacity(1 << 20, file),
+        &mut io::BufReader::with_capacity(1 << 20, file.take(bytes)),
         &mut hasher,
     )?;
-    Ok(hasher.finish())
+    Ok(hasher.0.finalize().into())
 }
 
 /// Computes the SHA-256 of what is written to it.

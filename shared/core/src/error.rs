@@ -52,10 +52,14 @@ pub enum ErrorKind {
     RestoreNotFound,
     /// EC2 could not create a volume.
     VolumeFailed,
-    /// No backup has that namespace.
+    /// No backup has the namespace or the objects that `undelete` looks for.
     NamespaceNotFound,
-    /// The answer would exceed the limit of Lambda.
-    AnswerTooLarge,
+    /// The backup has no such kind or object.
+    ObjectNotFound,
+    /// The object is encrypted, damaged, or in an unknown format.
+    ObjectUnreadable,
+    /// A file can't be read or written.
+    FileError,
     /// AWS refused a call, or could not be reached.
     AwsError,
 }

@@ -12,13 +12,14 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 
-use self::page::{Element, Page};
+pub(crate) use self::page::Element;
+use self::page::Page;
 pub(crate) use self::write::{Bucket, Writer};
 use crate::ReadError;
 use crate::bytes::{le32, le64};
 
-/// The largest database that etcd supports.
-const FILE_BYTES_MAX: u64 = 8 << 30;
+/// Twice the largest quota that etcd recommends. A database that is full is a little larger than its quota.
+pub const FILE_BYTES_MAX: u64 = 16 << 30;
 /// etcd has about ten buckets.
 const BUCKETS_MAX: usize = 100;
 /// The largest page, including the pages that continue it. By default, a request to etcd has at most 1.5 MiB.
@@ -39,13 +40,15 @@ const PAGE_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Database {
-    file: File,
+    pub(crate) file: File,
     page_bytes: u64,
     /// The number of pages in the file.
     pages: u64,
-    /// By name: the bucket's first page, or the only page of a small bucket itself.
-    buckets: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// By name: the bucket's first page, or the only page of a small bucket itself, and where that is in the file.
+    buckets: Buckets,
 }
+
+type Buckets = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
 /// A meta page. It has the position of the tree of buckets.
 #[derive(Clone, Copy)]
@@ -57,8 +60,8 @@ struct Meta {
     transaction: u64,
 }
 
-/// Receives the key and value of an entry.
-pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError> + 'a;
+/// Receives an entry of a bucket.
+pub(crate) type Visit<'a> = dyn FnMut(&Element) -> Result<(), ReadError> + 'a;
 
 impl Database {
     pub(crate) fn open(file: File) -> Result<Self, ReadError> {
@@ -92,7 +95,7 @@ impl Database {
     }
 
     /// Lists the buckets. etcd has no buckets inside buckets.
-    fn read_buckets(&self, root: u64) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, ReadError> {
+    fn read_buckets(&self, root: u64) -> Result<Buckets, ReadError> {
         let mut buckets = BTreeMap::new();
         self.walk(root, &mut |element| {
             // The only page of a small bucket is much smaller than others.
@@ -102,7 +105,8 @@ impl Database {
             if !is_possible {
                 return Err(ReadError::damaged("The database has impossible buckets."));
             }
-            buckets.insert(element.key.to_vec(), element.value.to_vec());
+            let bucket = (element.value.to_vec(), element.value_offset);
+            buckets.insert(element.key.to_vec(), bucket);
             Ok(())
         })?;
         Ok(buckets)
@@ -110,34 +114,31 @@ impl Database {
 
     /// Passes each entry of a bucket to `visit`, in ascending order of the keys. Returns `false` if there is no such bucket.
     pub(crate) fn for_each(&self, bucket: &str, visit: &mut Visit) -> Result<bool, ReadError> {
-        let Some(bucket) = self.buckets.get(bucket.as_bytes()) else {
+        let Some((bucket, offset)) = self.buckets.get(bucket.as_bytes()) else {
             return Ok(false);
         };
-        let mut visit = |element: &Element| visit(element.key, element.value);
         let (header, inline) = bucket.split_at(BUCKET_HEADER_BYTES);
         match le64(header, 0) {
             0 => {
-                let page = Page::parse(inline).map_err(|what| damaged(0, what))?;
+                let page = Page::parse(inline, offset + BUCKET_HEADER_BYTES as u64)
+                    .map_err(|what| damaged(0, what))?;
                 page.elements.iter().try_for_each(visit)?;
             }
-            root => self.walk(root, &mut visit)?,
+            root => self.walk(root, visit)?,
         }
         Ok(true)
     }
 
     /// Visits the leaves of a tree from left to right.
-    fn walk(
-        &self,
-        root: u64,
-        visit: &mut dyn FnMut(&Element) -> Result<(), ReadError>,
-    ) -> Result<(), ReadError> {
+    fn walk(&self, root: u64, visit: &mut Visit) -> Result<(), ReadError> {
         let mut is_read = vec![false; self.pages as usize];
         let mut last_key: Option<Box<[u8]>> = None;
         // The next page is last.
         let mut pages = vec![root];
         while let Some(id) = pages.pop() {
             let bytes = self.read_page(id, &mut is_read)?;
-            let page = Page::parse(&bytes).map_err(|what| damaged(id, what))?;
+            let page =
+                Page::parse(&bytes, id * self.page_bytes).map_err(|what| damaged(id, what))?;
             if page.is_branch {
                 pages.extend(page.elements.iter().rev().map(|element| element.child));
                 continue;
@@ -183,6 +184,13 @@ impl Database {
                 _ => error.into(),
             })
     }
+}
+
+/// Whether a file begins like a database. It needn't be complete.
+pub fn begins_like_database(file: &File) -> bool {
+    [0, USUAL_PAGE_BYTES]
+        .into_iter()
+        .any(|offset| read_meta(file, offset).is_some())
 }
 
 /// Notes that a page is read, because a damaged tree may have circles.

@@ -4,50 +4,59 @@
 //!
 //! Source: etcd, `server/storage/schema` (buckets), `server/storage/mvcc/revision.go`, `api/mvccpb/kv.proto`.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 
-use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::ReadError;
-use crate::bbolt::{self, Bucket, Writer};
+use crate::bbolt::{self, Bucket, Element, Writer};
+pub use crate::bbolt::{FILE_BYTES_MAX, begins_like_database};
 use crate::bytes::be64;
-use crate::protobuf::{Fields, Malformed, PROTOBUF, text, values};
+use crate::protobuf::{Fields, Malformed};
 
-/// The API servers. They write these keys again within seconds.
-const API_SERVERS: &[u8] = b"/registry/masterleases/";
+/// The memory that the list of live keys may take. That is enough for some 3 million keys.
+const KEYS_BYTES_MAX: usize = 512 << 20;
+/// What a key takes in that list, without its name.
+const BYTES_PER_KEY: usize = 110;
 
 /// A database file of etcd, open for reading.
 #[derive(Debug)]
 pub struct Database(bbolt::Database);
 
-/// What is in a database.
+/// What a database says about etcd itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
-    /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster. `None` if it is encrypted.
-    pub kubernetes_id: Option<String>,
-    /// The number of namespaces.
-    pub namespaces: usize,
-    /// The number of pods in all namespaces.
-    pub pods: usize,
-    /// When a Lease was last renewed. Kubelets do this every 10 seconds. `None` if there are no Leases.
-    pub renewed_at: Option<Timestamp>,
+pub struct Summary {
     /// etcd's revision, which grows with each change.
     pub revision: u64,
     /// The names of etcd's members, such as `etcd-a`.
     pub members: Vec<String>,
+    /// The minor version that all members had, such as `3.5`.
+    pub etcd_version: Option<String>,
 }
+
+/// Where the value of a key is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The revision that last changed the key.
+    pub revision: u64,
+    offset: u64,
+    bytes: usize,
+}
+
+/// The keys that exist, in ascending order.
+pub type Keys = BTreeMap<Box<[u8]>, Position>;
 
 /// A change of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// For example `/registry/pods/default/web`.
+    /// The key. It must not be logged.
     pub key: &'a [u8],
-    /// The value as the API server has stored it. It may be a secret, so it must not be logged.
+    /// The value. It may be a secret, so it must not be logged.
     pub value: &'a [u8],
-    /// The revision of the change, and its number within that revision.
-    revision: (u64, u64),
+    /// The revision of the change, and where the value is.
+    pub position: Position,
     is_deletion: bool,
     /// The entry as it is stored: its name and its value.
     stored: (&'a [u8], &'a [u8]),
@@ -61,58 +70,53 @@ impl Database {
     ///
     /// # Errors
     ///
-    /// [`ReadError::Damaged`], or [`ReadError::Unsupported`] if it has over 8 GiB.
+    /// [`ReadError::Damaged`], or [`ReadError::Unsupported`] if it is larger than [`FILE_BYTES_MAX`].
     pub fn open(file: File) -> Result<Self, ReadError> {
         bbolt::Database::open(file).map(Self)
     }
 
-    /// Reads the whole database, and says what is in it.
+    /// The file that the database is in.
+    pub fn file(&self) -> &File {
+        &self.0.file
+    }
+
+    /// Reads everything except the keys and their values.
     ///
     /// # Errors
     ///
-    /// [`ReadError::Damaged`] if an entry can't be decoded, or if Kubernetes isn't in the database.
-    pub fn contents(&self) -> Result<Contents, ReadError> {
-        self.0.for_each("lease", &mut |_, lease| {
-            decode_lease(lease).map_err(|_| damaged("a lease"))
+    /// [`ReadError::Damaged`] if a page or a lease can't be decoded.
+    pub fn summary(&self) -> Result<Summary, ReadError> {
+        self.0.for_each("lease", &mut |lease| {
+            decode_lease(lease.value).map_err(|_| damaged("a lease"))
         })?;
-        let mut contents = Contents {
-            revision: self.revision()?,
-            members: self.members()?,
-            ..Contents::default()
-        };
-        let mut has_kubernetes = false;
-        self.for_each_live(&|_| true, &mut |entry| {
-            let key = entry.key.strip_prefix(b"/registry/").unwrap_or_default();
-            if key == b"namespaces/kube-system" {
-                has_kubernetes = true;
-                contents.kubernetes_id = uid(entry.value);
+        let mut etcd_version = None;
+        self.0.for_each("cluster", &mut |element| {
+            if let (b"clusterVersion", [major @ b'0'..=b'9', b'.', minor @ b'0'..=b'9', b'.', ..]) =
+                (element.key, element.value)
+            {
+                etcd_version = Some(format!("{}.{}", *major as char, *minor as char));
             }
-            if key.starts_with(b"leases/") {
-                contents.renewed_at = contents.renewed_at.max(renewed_at(entry.value));
-            }
-            contents.namespaces += usize::from(key.starts_with(b"namespaces/"));
-            contents.pods += usize::from(key.starts_with(b"pods/"));
             Ok(())
         })?;
-        if has_kubernetes {
-            Ok(contents)
-        } else {
-            let message = "Kubernetes isn't in the database: it has no namespace kube-system.";
-            Err(ReadError::damaged(message))
-        }
+        Ok(Summary {
+            etcd_version,
+            revision: self.revision()?,
+            members: self.members()?,
+        })
     }
 
     /// etcd's revision. After a restore by this project, only the bucket `meta` has it.
     fn revision(&self) -> Result<u64, ReadError> {
         let mut revision = 1;
-        self.0.for_each("meta", &mut |name, value| {
-            if name.ends_with(b"CompactRev") && value.len() >= 8 {
-                revision = revision.max(be64(value, 0));
-            }
-            Ok(())
-        })?;
-        self.0.for_each("key", &mut |name, _| {
-            revision = revision.max(if name.len() < 8 { 0 } else { be64(name, 0) });
+        self.0
+            .for_each("meta", &mut |&Element { key, value, .. }| {
+                if key.ends_with(b"CompactRev") && value.len() >= 8 {
+                    revision = revision.max(be64(value, 0));
+                }
+                Ok(())
+            })?;
+        self.0.for_each("key", &mut |&Element { key, .. }| {
+            revision = revision.max(if key.len() < 8 { 0 } else { be64(key, 0) });
             Ok(())
         })?;
         Ok(revision)
@@ -120,8 +124,8 @@ impl Database {
 
     fn members(&self) -> Result<Vec<String>, ReadError> {
         let mut members = Vec::new();
-        self.0.for_each("members", &mut |_, member| {
-            let member: Value = serde_json::from_slice(member).unwrap_or_default();
+        self.0.for_each("members", &mut |member| {
+            let member: Value = serde_json::from_slice(member.value).unwrap_or_default();
             // It has no name until it has started once.
             members.extend(member["name"].as_str().map(str::to_owned));
             Ok(())
@@ -131,28 +135,53 @@ impl Database {
         Ok(members)
     }
 
+    /// Lists the wanted keys that exist.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError::Damaged`] if an entry can't be decoded, and [`ReadError::Unsupported`] if there are millions of keys.
+    pub fn live(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Keys, ReadError> {
+        let (mut keys, mut bytes) = (Keys::new(), 0);
+        self.for_each_change(&mut |entry| {
+            let key_bytes = entry.key.len() + BYTES_PER_KEY;
+            if entry.is_deletion {
+                bytes -= keys.remove(entry.key).map_or(0, |_| key_bytes);
+            } else if is_wanted(entry.key)
+                && keys.insert(entry.key.into(), entry.position).is_none()
+            {
+                bytes += key_bytes;
+            }
+            if bytes > KEYS_BYTES_MAX {
+                return Err(ReadError::unsupported(
+                    "The database has too many keys to be read.",
+                ));
+            }
+            Ok(())
+        })?;
+        Ok(keys)
+    }
+
+    /// Reads the value at a position in this database. It may be a secret, so it must not be logged.
+    pub fn value(&self, position: &Position) -> Result<Vec<u8>, ReadError> {
+        let mut value = vec![0; position.bytes];
+        self.file().read_exact_at(&mut value, position.offset)?;
+        Ok(value)
+    }
+
     /// Passes the newest entry of each wanted key to `visit`, unless the key is deleted. Entries come in the order of their
     /// revisions.
     ///
     /// # Errors
     ///
-    /// [`ReadError::Damaged`] if an entry can't be decoded, and the errors of `visit`.
+    /// Those of [`Self::live`] and of `visit`.
     pub fn for_each_live(
         &self,
         is_wanted: &dyn Fn(&[u8]) -> bool,
         visit: &mut Visit,
     ) -> Result<(), ReadError> {
-        let mut newest: HashMap<Box<[u8]>, (u64, u64)> = HashMap::new();
+        let live = self.live(is_wanted)?;
         self.for_each_change(&mut |entry| {
-            if entry.is_deletion {
-                newest.remove(entry.key);
-            } else if is_wanted(entry.key) {
-                newest.insert(entry.key.into(), entry.revision);
-            }
-            Ok(())
-        })?;
-        self.for_each_change(&mut |entry| {
-            if newest.get(entry.key) == Some(&entry.revision) {
+            if live.get(entry.key) == Some(&entry.position) {
                 visit(entry)?;
             }
             Ok(())
@@ -160,12 +189,12 @@ impl Database {
     }
 
     fn for_each_change(&self, visit: &mut Visit) -> Result<(), ReadError> {
-        let has_keys = self.0.for_each("key", &mut |name, value| {
+        let has_keys = self.0.for_each("key", &mut |element| {
             // `etcdutl snapshot restore --bump-revision` writes an entry without any contents.
-            if value.is_empty() {
+            if element.value.is_empty() {
                 return Ok(());
             }
-            visit(&decode_entry(name, value).ok_or_else(|| damaged("a revision"))?)
+            visit(&decode_entry(element).ok_or_else(|| damaged("a revision"))?)
         })?;
         if has_keys {
             Ok(())
@@ -175,16 +204,17 @@ impl Database {
     }
 }
 
-/// Writes a new database with the live keys and the leases of `source`, or without any.
+/// Writes a new database with the wanted live keys and the leases of `source`, or without any.
 ///
-/// etcd starts with this revision. It answers watches of earlier revisions with an error, so that Kubernetes lists all
-/// objects again. The file works with etcd 3.2 to 3.7, because it lacks the entries that only some versions know.
+/// etcd starts with this revision. It answers watches of earlier revisions with an error, so that its clients list all
+/// keys again. The file works with etcd 3.2 to 3.7, because it lacks the entries that only some versions know.
 ///
 /// # Errors
 ///
 /// [`ReadError::Damaged`] if `source` is damaged, and [`ReadError::Unreadable`] if a file can't be read or written.
 pub fn write_database(
     source: Option<&Database>,
+    is_wanted: &dyn Fn(&[u8]) -> bool,
     revision: u64,
     target: &File,
 ) -> Result<(), ReadError> {
@@ -192,16 +222,15 @@ pub fn write_database(
     let mut keys = Bucket::new();
     let mut leases = Bucket::new();
     if let Some(source) = source {
-        let is_wanted = |key: &[u8]| !key.starts_with(API_SERVERS);
-        source.for_each_live(&is_wanted, &mut |entry| {
+        source.for_each_live(is_wanted, &mut |entry| {
             let (name, value) = entry.stored;
             Ok(writer.add(&mut keys, name, value)?)
         })?;
     }
     writer.end("key", keys)?;
     if let Some(source) = source {
-        source.0.for_each("lease", &mut |id, lease| {
-            Ok(writer.add(&mut leases, id, lease)?)
+        source.0.for_each("lease", &mut |lease| {
+            Ok(writer.add(&mut leases, lease.key, lease.value)?)
         })?;
     }
     writer.end("lease", leases)?;
@@ -217,14 +246,14 @@ pub fn write_database(
 }
 
 /// Decodes an entry. Its name is the revision, `_`, the number within the revision, and `t` if the key was deleted.
-fn decode_entry<'a>(name: &'a [u8], message: &'a [u8]) -> Option<Entry<'a>> {
+fn decode_entry<'a>(element: &Element<'a>) -> Option<Entry<'a>> {
+    let (name, message) = (element.key, element.value);
     let is_deletion = match (name.get(8)?, name.get(17..)?) {
         (b'_', b"") => false,
         (b'_', b"t") => true,
         _ => return None,
     };
     let mut entry = Entry {
-        revision: (be64(name, 0), be64(name, 9)),
         is_deletion,
         stored: (name, message),
         ..Entry::default()
@@ -239,8 +268,21 @@ fn decode_entry<'a>(name: &'a [u8], message: &'a [u8]) -> Option<Entry<'a>> {
             _ => {}
         }
     }
+    let within = entry
+        .value
+        .first()
+        .and_then(|first| message.element_offset(first));
+    entry.position = Position {
+        revision: be64(name, 0),
+        offset: element.value_offset + within.unwrap_or(0) as u64,
+        bytes: entry.value.len(),
+    };
     // Deletions have only the key.
-    let expected = if is_deletion { 0 } else { entry.revision.0 };
+    let expected = if is_deletion {
+        0
+    } else {
+        entry.position.revision
+    };
     (!entry.key.is_empty() && mod_revision == expected).then_some(entry)
 }
 
@@ -252,24 +294,6 @@ fn decode_lease(message: &[u8]) -> Result<(), Malformed> {
         }
     }
     Ok(())
-}
-
-/// The UID of a Kubernetes object, unless it is encrypted.
-///
-/// Source: Kubernetes, `apimachinery/pkg/runtime/generated.proto` (`Unknown`), `apis/meta/v1/generated.proto`
-/// (`ObjectMeta`).
-fn uid(object: &[u8]) -> Option<String> {
-    let uid = text(object.strip_prefix(PROTOBUF)?, &[2, 1, 5]).ok()?;
-    let is_uuid = uid.len() == 36 && uid.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-');
-    is_uuid.then(|| uid.to_owned())
-}
-
-/// When a Lease was last renewed.
-///
-/// Source: Kubernetes, `api/coordination/v1/generated.proto` (`LeaseSpec.renewTime`).
-fn renewed_at(lease: &[u8]) -> Option<Timestamp> {
-    let seconds = values(lease.strip_prefix(PROTOBUF)?, &[2, 2, 4, 1]).ok()?;
-    Timestamp::from_second(seconds.last()?.varint().ok()?.try_into().ok()?).ok()
 }
 
 fn damaged(what: &str) -> ReadError {

@@ -7,8 +7,7 @@
 //! | [`member`] | writes the volume of a new member |
 //!
 //! Damaged input can't cause a panic, and takes neither much memory nor much time. Data in an unknown format is
-//! [`ReadError::Unsupported`], never [`ReadError::Damaged`]. Only [`database::Database::for_each_live`] returns keys and
-//! values.
+//! [`ReadError::Unsupported`], never [`ReadError::Damaged`]. Errors never have keys or values.
 
 #![warn(missing_docs)]
 

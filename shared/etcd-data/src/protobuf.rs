@@ -1,4 +1,4 @@
-//! Reads and edits protobuf messages without a schema.
+//! Reads protobuf messages without a schema.
 //!
 //! A path is a list of field numbers in nested messages. If a field is repeated, the path leads to all of its messages.
 //!
@@ -7,9 +7,6 @@
 //! Source: protobuf.dev, "Encoding".
 
 use thiserror::Error;
-
-/// The first bytes of a Kubernetes object in protobuf. A `runtime.Unknown` follows, which has the object in field 2.
-pub const PROTOBUF: &[u8] = b"k8s\0";
 
 /// The bytes are not a valid protobuf message, or a field has an unexpected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -28,7 +25,8 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    pub(crate) fn varint(self) -> Result<u64, Malformed> {
+    /// A number or a bool. A field of another type is [`Malformed`].
+    pub fn varint(self) -> Result<u64, Malformed> {
         match self {
             Self::Varint(value) => Ok(value),
             _ => Err(Malformed),
@@ -45,7 +43,7 @@ impl<'a> Value<'a> {
 }
 
 /// An iterator over the fields of a message, as pairs of number and value. It ends after the first error.
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     fn read_field(&mut self) -> Result<(u64, Value<'a>), Malformed> {
@@ -129,71 +127,8 @@ pub fn text<'a>(message: &'a [u8], path: &[u64]) -> Result<&'a str, Malformed> {
     }
 }
 
-/// The value of a key in a `map<string, string>`.
-pub fn map_value<'a>(
-    message: &'a [u8],
-    path: &[u64],
-    key: &str,
-) -> Result<Option<&'a str>, Malformed> {
-    for entry in values(message, path)? {
-        let entry = entry.bytes()?;
-        if text(entry, &[1])? == key {
-            return text(entry, &[2]).map(Some);
-        }
-    }
-    Ok(None)
-}
-
-/// Removes the fields for which `unwanted` returns true from the messages at a path.
-///
-/// All other bytes stay as they are, except the lengths of the enclosing messages.
-pub fn remove(
-    message: &[u8],
-    path: &[u64],
-    unwanted: &dyn Fn(u64, Value) -> bool,
-) -> Result<Vec<u8>, Malformed> {
-    let mut edited = Vec::with_capacity(message.len());
-    let mut fields = Fields(message);
-    while let rest @ [_, ..] = fields.0 {
-        let (number, value) = fields.read_field()?;
-        let field = &rest[..rest.len() - fields.0.len()];
-        match path.split_first() {
-            None if unwanted(number, value) => {}
-            Some((&next, below)) if next == number => {
-                let nested = value.bytes()?;
-                let shorter = remove(nested, below, unwanted)?;
-                if shorter.len() == nested.len() {
-                    edited.extend(field);
-                } else {
-                    edited.extend(bytes(number, &shorter));
-                }
-            }
-            _ => edited.extend(field),
-        }
-    }
-    Ok(edited)
-}
-
-/// Writes a text, a nested message or bytes as a field.
-fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
-    let (tag, length) = (varint(field << 3 | 2), varint(value.len() as u64));
-    [&tag, &length, value].concat()
-}
-
-fn varint(mut value: u64) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    while value > 0x7f {
-        bytes.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
-    bytes
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
     use crate::tests::Random;
 
@@ -217,15 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn written_fields_can_be_read() {
-        let number = |field: u64, value| [varint(field << 3), varint(value)].concat();
-        let message = [number(1, 300), bytes(2, &[7; 200]), number(3, u64::MAX)].concat();
-        let expected = vec![
-            (1, Value::Varint(300)),
-            (2, Value::Bytes(&[7; 200])),
-            (3, Value::Varint(u64::MAX)),
-        ];
-        assert_eq!(fields(&message), Ok(expected));
+    fn the_largest_number_is_read() {
+        let message = [&[0x08][..], &[0xff; 9], &[0x01]].concat();
+        assert_eq!(fields(&message), Ok(vec![(1, Value::Varint(u64::MAX))]));
     }
 
     #[test]
@@ -253,91 +182,6 @@ mod tests {
         for _ in 0..10_000 {
             let message: Vec<u8> = (0..random.below(30)).map(|_| random.next() as u8).collect();
             assert!(Fields(&message).count() <= message.len());
-        }
-    }
-
-    fn put_varint(to: &mut Vec<u8>, mut value: u64) {
-        while value >= 0x80 {
-            to.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        to.push(value as u8);
-    }
-
-    /// A message as a tree, to compare with.
-    #[derive(Clone, Debug)]
-    enum Node {
-        Number(u64),
-        Text(Vec<u8>),
-        Message(Vec<(u64, Node)>),
-    }
-
-    fn encode(fields: &[(u64, Node)]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for (number, node) in fields {
-            let nested = match node {
-                Node::Number(value) => {
-                    put_varint(&mut bytes, number << 3);
-                    put_varint(&mut bytes, *value);
-                    continue;
-                }
-                Node::Text(text) => text.clone(),
-                Node::Message(fields) => encode(fields),
-            };
-            put_varint(&mut bytes, number << 3 | 2);
-            put_varint(&mut bytes, nested.len() as u64);
-            bytes.extend(nested);
-        }
-        bytes
-    }
-
-    /// A random message. Only fields 1 and 2 are messages, so that random paths of these numbers exist.
-    fn message() -> impl Strategy<Value = Vec<(u64, Node)>> {
-        let leaf = (3..40_u64).prop_flat_map(|number| {
-            let node = prop_oneof![
-                any::<u64>().prop_map(Node::Number),
-                any::<Vec<u8>>().prop_map(Node::Text),
-            ];
-            node.prop_map(move |node| (number, node))
-        });
-        let field = leaf.prop_recursive(4, 64, 8, |field| {
-            let fields = proptest::collection::vec(field, 0..8);
-            (1..3_u64, fields).prop_map(|(number, fields)| (number, Node::Message(fields)))
-        });
-        proptest::collection::vec(field, 0..8)
-    }
-
-    fn remove_from_tree(fields: &mut Vec<(u64, Node)>, path: &[u64], unwanted: u64) {
-        let Some((next, below)) = path.split_first() else {
-            fields.retain(|(number, _)| *number != unwanted);
-            return;
-        };
-        for (number, node) in fields {
-            if let Node::Message(fields) = node
-                && number == next
-            {
-                remove_from_tree(fields, below, unwanted);
-            }
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn all_other_fields_stay_byte_for_byte(
-            mut tree in message(),
-            path in proptest::collection::vec(1..3_u64, 0..4),
-            unwanted in 1..40_u64,
-        ) {
-            let bytes = encode(&tree);
-            let edited = remove(&bytes, &path, &|number, _| number == unwanted);
-            remove_from_tree(&mut tree, &path, unwanted);
-            prop_assert_eq!(edited, Ok(encode(&tree)));
-        }
-
-        #[test]
-        fn editing_random_bytes_causes_no_panic(bytes: Vec<u8>, path: Vec<u64>) {
-            let _ = remove(&bytes, &path, &|number, _| number % 2 == 0);
-            let _ = map_value(&bytes, &path, "a");
         }
     }
 }

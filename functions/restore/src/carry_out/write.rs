@@ -16,6 +16,7 @@ use etcd_backup_core::plan::Plan;
 use etcd_backup_core::problem::Problem;
 use etcd_backup_core::restore::{Checksums, Restore};
 use etcd_backup_core::step::Step;
+use etcd_backup_kubernetes::key::is_restored;
 use etcd_data::ReadError;
 use etcd_data::database::write_database;
 use etcd_data::member::{Member, NewCluster};
@@ -92,8 +93,8 @@ pub async fn snapshots(
     let revision = restore.revision;
     let databases = in_thread(move || {
         let (main, empty) = (tempfile::tempfile()?, tempfile::tempfile()?);
-        write_database(Some(&database), revision, &main)?;
-        write_database(None, revision, &empty)?;
+        write_database(Some(&database), &is_restored, revision, &main)?;
+        write_database(None, &is_restored, revision, &empty)?;
         Ok((sha256(&main)?, Arc::new(main), Arc::new(empty)))
     });
     let (checksum, main, empty) = databases.await.map_err(disk_failed)?;

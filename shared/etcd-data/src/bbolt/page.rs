@@ -15,10 +15,12 @@ pub(super) struct Page<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Element<'a> {
-    pub(super) key: &'a [u8],
+pub(crate) struct Element<'a> {
+    pub(crate) key: &'a [u8],
     /// In a leaf, the value.
-    pub(super) value: &'a [u8],
+    pub(crate) value: &'a [u8],
+    /// In a leaf, where the value is in the file.
+    pub(crate) value_offset: u64,
     /// In a leaf, whether the value describes a bucket.
     pub(super) is_bucket: bool,
     /// In a branch, the page below.
@@ -26,8 +28,8 @@ pub(super) struct Element<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// Checks a page with its overflow. The error continues the sentence "Page 7 …".
-    pub(super) fn parse(page: &'a [u8]) -> Result<Self, &'static str> {
+    /// Checks a page with its overflow, which is at this offset in the file. The error continues the sentence "Page 7 …".
+    pub(super) fn parse(page: &'a [u8], offset: u64) -> Result<Self, &'static str> {
         if page.len() < HEADER_BYTES {
             return Err("is incomplete");
         }
@@ -43,8 +45,9 @@ impl<'a> Page<'a> {
         let mut used_bytes = HEADER_BYTES + count * HEADER_BYTES;
         let mut elements: Vec<Element> = Vec::with_capacity(count);
         for at in (HEADER_BYTES..).step_by(HEADER_BYTES).take(count) {
-            let element =
+            let mut element =
                 Element::parse(page, at, is_branch).ok_or("has an element outside of it")?;
+            element.value_offset += offset;
             if elements.last().is_some_and(|last| last.key >= element.key) {
                 return Err("has keys in the wrong order");
             }
@@ -78,6 +81,7 @@ impl<'a> Element<'a> {
         Some(Self {
             key,
             value: rest.get(..number(12))?,
+            value_offset: (at + number(4) + key.len()) as u64,
             is_bucket: le32(element, 0) & ELEMENT_IS_BUCKET != 0,
             child: 0,
         })

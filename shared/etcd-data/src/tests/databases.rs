@@ -8,7 +8,7 @@ use flate2::read::GzDecoder;
 
 use super::{Random, SHARED, file_with};
 use crate::ReadError;
-use crate::database::{Contents, Database, write_database};
+use crate::database::{Database, Summary, write_database};
 
 const PAGE: usize = 4096;
 const REVISION: u64 = 1_795_332_600_000_000;
@@ -20,8 +20,10 @@ fn kubernetes(name: &str) -> Vec<u8> {
     bytes
 }
 
-fn contents(bytes: &[u8]) -> Result<Contents, ReadError> {
-    Database::open(file_with(bytes))?.contents()
+fn contents(bytes: &[u8]) -> Result<Summary, ReadError> {
+    let database = Database::open(file_with(bytes))?;
+    database.live(&|_| true)?;
+    database.summary()
 }
 
 /// The live keys with their values.
@@ -32,22 +34,22 @@ fn live(database: &Database) -> BTreeMap<Vec<u8>, Vec<u8>> {
         Ok(())
     };
     database.for_each_live(&|_| true, &mut add).unwrap();
+    let by_position = database.live(&|_| true).unwrap().into_iter();
+    let by_position = by_position.map(|(key, at)| (key.into(), database.value(&at).unwrap()));
+    assert_eq!(live, by_position.collect());
     live
 }
 
 #[test]
 fn a_database_is_described() {
-    let expected = Contents {
-        kubernetes_id: Some("015ae028-2768-44d1-95b6-7eb643566a81".to_owned()),
-        namespaces: 5,
-        pods: 10,
-        renewed_at: Some("2026-12-19T18:30:20Z".parse().unwrap()),
+    let expected = Summary {
         revision: 389,
         members: vec!["main".to_owned()],
+        etcd_version: Some("3.5".to_owned()),
     };
     assert_eq!(contents(&kubernetes("before")).unwrap(), expected);
     let after = contents(&kubernetes("after")).unwrap();
-    assert_eq!((after.namespaces, after.revision), (4, 516));
+    assert_eq!(after.revision, 516);
 }
 
 /// Both the written database and one that is written from it have the same keys.
@@ -55,25 +57,25 @@ fn a_database_is_described() {
 fn a_written_database_has_all_keys_and_a_higher_revision() {
     let mut source = Database::open(file_with(&kubernetes("after"))).unwrap();
     let mut expected = live(&source);
-    expected.retain(|key, _| !key.starts_with(b"/registry/masterleases/"));
+    let is_wanted = |key: &[u8]| !key.starts_with(b"/registry/masterleases/");
+    expected.retain(|key, _| is_wanted(key));
     for revision in [REVISION, REVISION + 1] {
         let target = tempfile::tempfile().unwrap();
-        write_database(Some(&source), revision, &target).unwrap();
+        write_database(Some(&source), &is_wanted, revision, &target).unwrap();
         let written = Database::open(target).unwrap();
         assert_eq!(live(&written), expected);
-        let contents = written.contents().unwrap();
-        assert_eq!((contents.namespaces, contents.revision), (4, revision));
+        assert_eq!(written.summary().unwrap().revision, revision);
         source = written;
     }
 }
 
 #[test]
-fn a_database_without_kubernetes_is_damaged() {
+fn a_database_may_have_no_keys_but_a_file_without_pages_is_damaged() {
     let target = tempfile::tempfile().unwrap();
-    write_database(None, REVISION, &target).unwrap();
+    write_database(None, &|_| true, REVISION, &target).unwrap();
     let database = Database::open(target).unwrap();
     assert!(live(&database).is_empty());
-    for error in [database.contents(), contents(b""), contents(&[0; 20_000])] {
+    for error in [contents(b""), contents(&[0; 20_000])] {
         assert!(matches!(error, Err(ReadError::Damaged(_))), "{error:?}");
     }
 }

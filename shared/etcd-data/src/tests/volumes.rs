@@ -30,9 +30,15 @@ fn databases_of_new_versions_are_read() {
     for name in ["etcd-3.6.14-b", "etcd-3.7.1-a"] {
         for volume in volumes(OWN, name).values() {
             let (_, database) = volume.database().unwrap();
-            let contents = Database::open(database).unwrap().contents();
-            // These clusters have no Kubernetes.
-            assert!(contents.is_err_and(|error| error.to_string().contains("kube-system")));
+            let database = Database::open(database).unwrap();
+            assert!(!database.live(&|_| true).unwrap().is_empty());
+            assert!(
+                database
+                    .summary()
+                    .unwrap()
+                    .etcd_version
+                    .is_some_and(|minor| name.contains(&minor))
+            );
         }
     }
 }
@@ -56,15 +62,18 @@ fn old_databases_are_ignored() {
 fn damaged_and_unusual_volumes_are_told_apart() {
     let describe = |volume: &Volume| {
         let (member, database) = volume.database()?;
-        let contents = Database::open(database)?.contents();
+        let database = Database::open(database)?;
+        database.summary()?;
+        let found = database.live(&|key| key == b"/registry/namespaces/kube-system")?;
         let is_full = if member.is_full { "full volume, " } else { "" };
-        Ok(match contents {
-            Ok(_) => format!("{is_full}good"),
-            Err(error) if error.to_string().contains("kube-system") => {
-                format!("{is_full}no Kubernetes")
+        Ok(format!(
+            "{is_full}{}",
+            if found.is_empty() {
+                "no Kubernetes"
+            } else {
+                "good"
             }
-            Err(error) => return Err(error),
-        })
+        ))
     };
     let found = volumes(&format!("{SHARED}/damaged-volumes"), "volumes");
     let found = found.iter().map(|(name, volume)| match describe(volume) {
@@ -124,7 +133,7 @@ fn zeros_in_a_file_are_written_too() {
 fn a_written_volume_has_the_database_and_the_state() {
     let cluster = new_cluster();
     let database = tempfile::tempfile().unwrap();
-    write_database(None, cluster.id, &database).unwrap();
+    write_database(None, &|_| true, cluster.id, &database).unwrap();
     for member in [0, 1] {
         let mut volume = Volume {
             size_bytes: 2 << 30,
