@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from images import message, put_on, read_file, volume_with
+from images import attached_volume, node, put_on, read_file, volume_with
 from restore_rules import assert_runs_on, run_commands, volumes_of
 from written_volume import fields
 
@@ -190,17 +190,13 @@ def test_nodes_and_volumes_that_have_changed_since_the_backup_are_listed(aws, tm
     aws.ec2.attach_volume(volumes[0], old, "/dev/xvdba")
     aws.ec2.attach_volume(volumes[1], new, "/dev/xvdba")
 
-    def kubernetes(spec: bytes) -> bytes:
-        return b"k8s\0" + message((2, message((2, spec))))
-
     etcd = Member("etcd-a", tmp_path / "source", free_port())
     etcd.put("/registry/namespaces/kube-system", "x")
-    etcd.put("/registry/minions/node-1", kubernetes(message((3, f"aws:///eu-west-2a/{old}".encode()))))
+    objects = node("node-1", is_master=False, instance=old)
     for number, volume in enumerate(volumes):
-        source = message((2, message((22, message((1, b"ebs.csi.aws.com"), (2, volume.encode()))))))
-        etcd.put(f"/registry/persistentvolumes/pv-{number}", kubernetes(source))
-        attachment = message((2, message((1, f"pv-{number}".encode()))), (3, b"node-1"))
-        etcd.put(f"/registry/volumeattachments/csi-{number}", kubernetes(attachment))
+        objects |= attached_volume(f"csi-{number}", volume, "node-1")
+    for key, value in objects.items():
+        etcd.put(key, value)
     etcd.stop()
     put_on(aws, cluster, {"main/a": volume_with(tmp_path / "source", tmp_path)})
     cluster.back_up()

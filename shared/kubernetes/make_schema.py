@@ -7,7 +7,7 @@ golang-k8s-api-dev and golang-k8s-apimachinery-dev, as /usr/share/gocode/src/k8s
 The table is made from the tags of their structs, because the .proto files don't say which fields are inline,
 and which zeros count.
 
-A line is: message, field number, JSON name (empty if inline), shape, type.
+A line is: message, field number, JSON name (empty if inline), shape, type, and `null` if JSON has that for no value.
 Shapes: `one` (a zero is left out), `kept` (a zero counts, as in `replicas: 0`), `list`, `map`.
 """
 
@@ -19,6 +19,7 @@ FIELD = re.compile(r'^\t(?:\w+ +)?([\w.*\[\]]+) +`(.*)`', re.M)
 SCALARS = {"string": "string", "bool": "bool", "int32": "int", "int64": "int", "[]byte": "bytes"}
 # These have a JSON form of their own.
 SPECIAL = {"Time", "MicroTime", "Quantity", "IntOrString", "RawExtension", "FieldsV1"}
+NULLABLE = {"Time", "MicroTime", "RawExtension"}
 
 root = Path(sys.argv[1])
 structs, aliases, groups = {}, {}, {}
@@ -70,7 +71,10 @@ while wanted:
         json, number = re.search(r'json:"([^,"]*)(.*?)"', tags), re.search(r'protobuf:"\w+,(\d+)', tags)
         if json and number:
             shape, kind = resolve(written, package, imports)
+            can_be_nil = shape != "one" or kind == "bytes"
+            # `omitempty` has no effect on a struct.
+            is_null = "omit" not in json[2] if can_be_nil else kind in NULLABLE and "omitzero" not in json[2]
             shape = "kept" if shape == "one" and "omit" not in json[2] else shape
-            lines[key].append("\t".join([message_name(package, name), number[1], json[1], shape, kind]))
+            lines[key].append("\t".join([message_name(package, name), number[1], json[1], shape, kind] + ["null"] * is_null))
 print(f"# Made by make_schema.py from k8s.io/api {sys.argv[2]} (Apache-2.0, The Kubernetes Authors).")
 print("\n".join(line for key in sorted(lines) for line in lines[key]))

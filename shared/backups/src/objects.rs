@@ -7,22 +7,8 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, is_valid_name};
 use etcd_backup_core::plan::{Changes, MovedVolume};
 use etcd_backup_core::state_store::{minor_version, version};
-use etcd_data::ReadError;
-use etcd_data::database::Database;
-use etcd_data::protobuf::{PROTOBUF, text, values};
+use etcd_backup_kubernetes::contents::Contents;
 use itertools::Itertools;
-
-// Paths in a `runtime.Unknown`. Source: Kubernetes, `api/core/v1/generated.proto` and `api/storage/v1/generated.proto`.
-const LABEL_KEYS: &[u64] = &[2, 1, 11, 1];
-const NODE_PROVIDER_ID: &[u64] = &[2, 2, 3];
-const KUBELET_VERSION: &[u64] = &[2, 3, 7, 7];
-const VOLUME_CSI_HANDLE: &[u64] = &[2, 2, 2, 22, 2];
-const ATTACHED_VOLUME: &[u64] = &[2, 2, 2, 1];
-const ATTACHED_NODE: &[u64] = &[2, 2, 3];
-const MASTER_LABELS: [&[u8]; 2] = [
-    b"node-role.kubernetes.io/control-plane",
-    b"node-role.kubernetes.io/master",
-];
 
 /// What a backup says about nodes and volumes.
 #[derive(Clone, Debug, Default)]
@@ -38,57 +24,34 @@ pub struct Objects {
 }
 
 impl Objects {
-    pub(crate) fn read(database: &Database) -> Result<Self, ReadError> {
-        let mut objects = Self::default();
-        database.for_each_live(&|_| true, &mut |entry| {
-            objects.add(entry.key, entry.value);
-            Ok(())
-        })?;
-        Ok(objects)
-    }
-
-    /// Returns `None` if the object is of no interest.
-    fn add(&mut self, key: &[u8], object: &[u8]) -> Option<()> {
-        let (kind, name) = str::from_utf8(key).ok()?.rsplit_once('/')?;
-        let object = object
-            .strip_prefix(PROTOBUF)
-            .filter(|_| is_valid_name(name))?;
-        let text = |path| {
-            text(object, path)
-                .ok()
-                .filter(|text| !text.is_empty())
-                .map(str::to_owned)
+    /// Takes what belongs to AWS and has a valid name.
+    pub fn new(contents: &Contents) -> Self {
+        let versions = contents
+            .master_versions
+            .iter()
+            .rev()
+            .filter_map(|text| version(text));
+        let mut objects = Self {
+            kubernetes_version: versions.min_by_key(|version| minor_version(version)),
+            attachments: contents.attachments.clone(),
+            ..Self::default()
         };
-        match kind {
-            "/registry/minions" => {
-                let labels = values(object, LABEL_KEYS).ok()?;
-                if labels
-                    .iter()
-                    .any(|key| key.bytes().is_ok_and(|key| MASTER_LABELS.contains(&key)))
-                {
-                    let versions = text(KUBELET_VERSION)
-                        .as_deref()
-                        .and_then(version)
-                        .into_iter();
-                    let versions = versions.chain(self.kubernetes_version.take());
-                    self.kubernetes_version = versions.min_by_key(|version| minor_version(version));
-                }
-                // `aws:///eu-west-2a/i-0a`
-                let instance = text(NODE_PROVIDER_ID)?.rsplit('/').next()?.into();
-                self.instances.insert(name.to_owned(), instance);
+        objects
+            .attachments
+            .retain(|_, (name, _)| is_valid_name(name));
+        for (name, id) in &contents.provider_ids {
+            if is_valid_name(name)
+                && let Some(instance) = id.rsplit('/').next()
+            {
+                objects.instances.insert(name.clone(), instance.into());
             }
-            "/registry/persistentvolumes" => {
-                let volume = text(VOLUME_CSI_HANDLE)
-                    .filter(|id| id.starts_with("vol-") && is_valid_name(id))?;
-                self.volumes.insert(volume, name.to_owned());
-            }
-            "/registry/volumeattachments" => {
-                let attachment = (name.to_owned(), text(ATTACHED_NODE)?);
-                self.attachments.insert(text(ATTACHED_VOLUME)?, attachment);
-            }
-            _ => return None,
         }
-        Some(())
+        for (name, id) in &contents.volume_handles {
+            if is_valid_name(name) && id.starts_with("vol-") && is_valid_name(id) {
+                objects.volumes.insert(id.clone(), name.clone());
+            }
+        }
+        objects
     }
 
     /// Compares the backup with the nodes and volumes that are in EC2 now.

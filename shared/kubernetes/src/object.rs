@@ -6,9 +6,13 @@ mod budget;
 mod definition;
 mod protobuf;
 mod schema;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use etcd_data::protobuf::Malformed;
-use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use thiserror::Error;
@@ -58,7 +62,7 @@ enum Format<'a> {
 fn format(stored: &[u8]) -> Result<Format<'_>, Unreadable> {
     if let Some(envelope) = stored.strip_prefix(b"k8s\0") {
         Ok(Format::Protobuf(Envelope::open(envelope)?))
-    } else if stored.starts_with(b"k8s:enc:") {
+    } else if is_encrypted(stored) {
         Err(Unreadable::Encrypted)
     } else {
         match stored.trim_ascii_start() {
@@ -69,6 +73,11 @@ fn format(stored: &[u8]) -> Result<Format<'_>, Unreadable> {
     }
 }
 
+/// Whether a value is encrypted at rest.
+pub fn is_encrypted(stored: &[u8]) -> bool {
+    stored.starts_with(b"k8s:enc:")
+}
+
 /// Decodes a stored value. A CustomResourceDefinition is converted to `v1`.
 ///
 /// Of a built-in kind that is too new, this gives only `apiVersion`, `kind` and `metadata`, and counts the other fields.
@@ -76,9 +85,8 @@ pub fn decode(stored: &[u8]) -> Result<Object, Unreadable> {
     match format(stored)? {
         Format::Protobuf(envelope) => envelope.decode(),
         Format::Json => {
-            let mut budget = Budget::default();
-            let mut json = budget.parse(stored)?;
-            definition::convert(&mut json, &mut budget)?;
+            let mut json = Budget::default().parse(stored)?;
+            definition::convert(&mut json)?;
             Ok(Object {
                 json,
                 unknown_fields: 0,
@@ -134,12 +142,14 @@ pub fn kind_of(stored: &[u8]) -> Option<String> {
 
 /// The groups and names of the kinds that are stored as protobuf, sorted. The core group is empty.
 pub fn known_kinds() -> impl Iterator<Item = (&'static str, &'static str)> {
-    let group = |version: &'static str| version.split_once('/').map_or("", |(group, _)| group);
-    let kinds = SCHEMA
-        .kinds
-        .keys()
-        .map(|&(version, kind)| (group(version), kind));
-    kinds.sorted().dedup()
+    static KINDS: LazyLock<BTreeSet<(&str, &str)>> = LazyLock::new(|| {
+        let group = |version: &'static str| version.split_once('/').map_or("", |(group, _)| group);
+        let kinds = SCHEMA.kinds.keys();
+        kinds
+            .map(|&(version, kind)| (group(version), kind))
+            .collect()
+    });
+    KINDS.iter().copied()
 }
 
 impl Object {

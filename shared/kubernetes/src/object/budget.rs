@@ -6,8 +6,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::Unreadable;
 
-/// By default, etcd accepts values of up to 1.5 MiB.
-const OBJECT_BYTES_MAX: usize = 64 << 20;
+/// This is enough for a definition with 3 MiB of schemas, which is the most that the API server accepts.
+const OBJECT_BYTES_MAX: usize = 128 << 20;
 /// Roughly what serde_json allocates.
 const MAP_BYTES: usize = 640;
 const VALUE_BYTES: usize = 64;

@@ -16,7 +16,7 @@ const SHARED: [(&str, &str); 4] = [
 ];
 
 /// Leaves all other objects as they are.
-pub fn convert(object: &mut Value, budget: &mut Budget) -> Result<(), Unreadable> {
+pub fn convert(object: &mut Value) -> Result<(), Unreadable> {
     if object["apiVersion"] != "apiextensions.k8s.io/v1beta1"
         || object["kind"] != "CustomResourceDefinition"
     {
@@ -26,7 +26,7 @@ pub fn convert(object: &mut Value, budget: &mut Budget) -> Result<(), Unreadable
     let Some(Value::Object(spec)) = object.get_mut("spec") else {
         return Ok(());
     };
-    convert_versions(spec, budget)?;
+    convert_versions(spec)?;
     spec.entry("scope").or_insert("Namespaced".into());
     // The default was true, and is now false.
     if spec.remove("preserveUnknownFields") != Some(false.into()) {
@@ -41,7 +41,8 @@ pub fn convert(object: &mut Value, budget: &mut Budget) -> Result<(), Unreadable
     Ok(())
 }
 
-fn convert_versions(spec: &mut Map<String, Value>, budget: &mut Budget) -> Result<(), Unreadable> {
+fn convert_versions(spec: &mut Map<String, Value>) -> Result<(), Unreadable> {
+    let mut budget = Budget::default();
     let only = spec.remove("version");
     let mut versions = match (spec.remove("versions"), only) {
         (Some(Value::Array(versions)), _) if !versions.is_empty() => versions,

@@ -149,6 +149,10 @@ impl Decoder {
                 }
             }
         }
+        for &name in &SCHEMA.nulls[message] {
+            self.budget.spend_on_value()?;
+            object.entry(name).or_insert(Value::Null);
+        }
         Ok(object)
     }
 

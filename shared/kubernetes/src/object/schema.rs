@@ -15,6 +15,8 @@ pub type Message = usize;
 pub struct Schema {
     /// The fields of each message, by their numbers.
     messages: Vec<Vec<Option<Field>>>,
+    /// The fields of each message that are `null` if they have no value.
+    pub nulls: Vec<Vec<&'static str>>,
     /// The message of each apiVersion and kind.
     pub kinds: HashMap<(&'static str, &'static str), Message>,
     /// What all kinds have in common: the field `metadata`.
@@ -63,10 +65,14 @@ impl Schema {
             *positions.entry(name).or_insert(next)
         };
         let mut fields = Vec::new();
+        let mut nullable = Vec::new();
         let mut kinds = HashMap::new();
         for line in table.lines().filter(|line| !line.starts_with('#')) {
-            let [message, number, name, shape, of] =
-                line.split('\t').collect_array().expect("five columns");
+            let mut columns = line.split('\t');
+            let [message, number, name, shape, of] = columns.next_array().expect("five columns");
+            if columns.next() == Some("null") {
+                nullable.push((position(message), name));
+            }
             // Templates have metadata, too.
             if of == OBJECT_META && !message.ends_with("Spec") {
                 kinds.insert(message.rsplit_once('.').expect("a kind"), position(message));
@@ -107,8 +113,13 @@ impl Schema {
             fields.resize(fields.len().max(number + 1), None);
             fields[number] = Some(field);
         }
+        let mut nulls = vec![Vec::new(); positions.len()];
+        for (message, name) in nullable {
+            nulls[message].push(name);
+        }
         Self {
             messages,
+            nulls,
             kinds,
             any_kind,
         }
