@@ -1,8 +1,10 @@
-"""Compares the functions with what people would use instead, on the emulated AWS. `make bench` runs it.
+"""Compares this project with what people would use instead. `make bench` runs all parts, and `make bench ONLY=objects` one.
 
 The emulated AWS answers at once. Calls to the real AWS take longer, for the functions and for the alternatives.
 """
 
+import json
+import os
 import shutil
 import subprocess
 import sys
@@ -16,6 +18,7 @@ from unittest.mock import patch
 import pytest
 
 import function
+import large_database
 from conftest import Aws
 from emulated_aws.aws import OPERATIONS
 from emulated_aws.call import Answer, Call
@@ -36,6 +39,7 @@ snapshots = collections.Counter(snapshot["VolumeId"] for snapshot in read("descr
 assert len(volumes) > 10_000 and all(snapshots[volume] == 14 for volume in volumes)
 print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
 """
+
 
 def cold_start(aws: Aws) -> None:
     """The time from the start of a new process of `converge` to its answer."""
@@ -132,6 +136,44 @@ def audit(aws: Aws) -> None:
         report_python("  only reading them with boto3", aws, AUDIT_BY_BOTO3)
 
 
+def objects(_: Aws) -> None:
+    """`get` and `diff` on snapshots of 500 MB with 250,000 objects, and the restore with which a look into one begins otherwise."""
+    etcd = shutil.which("etcdutl") or shutil.which("etcdctl")
+    if not etcd or not shutil.which("time"):
+        print("objects: not measured. etcdctl or GNU time isn't installed.")
+        return
+    before, after = large_database.snapshots(objects=250_000, megabytes=500)
+    command = function.binary("etcd-backup")
+    limit, peak, _ = fastest_run(etcd, "snapshot", "restore", before)
+    report(f"objects: {Path(etcd).name} snapshot restore, {before.stat().st_size / 1e6:.0f} MB", limit, peak)
+    one = ["deployment/web", "-n", large_database.namespace(7), "-o", "yaml"]
+    for what, factor, arguments, is_right in (
+        ("get", 1, ["get", before], lambda text: "Deployment" in text),
+        ("get of one object", 1, ["get", before, *one], lambda text: "kind: Deployment" in text),
+        ("diff", 3, ["diff", before, after, "-o", "json"], lambda text: len(json.loads(text)["changes"]) > 1000),
+        ("diff --patch", 3, ["diff", before, after, "--patch"], lambda text: text.count("web:2") >= 1000),
+    ):
+        duration, peak, printed = fastest_run(command, *arguments)
+        assert is_right(printed), printed[:1000]
+        verdict = "within" if duration <= factor * limit and peak * 1024 < 200e6 else "NOT WITHIN"
+        report(f"  {what}: {verdict} {factor * limit:.2f} s and 200 MB", duration, peak)
+
+
+def fastest_run(*command: Any) -> tuple[float, int, str]:
+    """The seconds, the peak memory in KiB and the output of the fastest of three runs, each in a new directory."""
+
+    def run() -> tuple[float, int, str]:
+        with tempfile.TemporaryDirectory(dir=function.ROOT / "target") as directory:
+            # The peak memory of a child of this process would include that of this process.
+            line, environment = ["time", "--format=%M", *command], {**os.environ, "ETCDCTL_API": "3"}
+            began = time.perf_counter()
+            done = subprocess.run(line, cwd=directory, env=environment, capture_output=True, text=True)
+            assert done.returncode == 0, done.stderr
+            return time.perf_counter() - began, int(done.stderr.split()[-1]), done.stdout
+
+    return min(run() for _ in range(3))
+
+
 def tag_set(tags: dict[str, str]) -> str:
     items = (f"<item><key>{key}</key><value>{value}</value></item>" for key, value in tags.items())
     return f"<tagSet>{''.join(items)}</tagSet>"
@@ -179,10 +221,13 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 
 def main() -> None:
     function.binary = lambda name: function.ROOT / "target/release" / name
+    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, objects)}
+    if not set(sys.argv[1:]) <= set(parts):
+        sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()
-    for measure in (cold_start, plan, restore, audit):
+    for name in sys.argv[1:] or parts:
         aws.reset()
-        measure(aws)
+        parts[name](aws)
     aws.reset()
 
 

@@ -1,0 +1,137 @@
+"""Snapshots of a large cluster for the benchmark. Each of its namespaces is a copy of `shop` in the fixture kubernetes-objects.
+
+This writes bbolt's format itself, because the real etcd would take minutes. Source: bbolt, `internal/common`.
+"""
+
+import gzip
+import hashlib
+import itertools
+import struct
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from images import FIXTURES, _make, message
+from written_volume import fields
+
+PAGE = 4096
+BRANCH, LEAF, META, FREELIST = 1, 2, 4, 16
+# A key and its value. None deletes the key.
+Change = tuple[bytes, bytes | None]
+
+
+def snapshots(objects: int, megabytes: int) -> tuple[Path, Path]:
+    """Two snapshots. Before the second, 20 namespaces were deleted and 20 created, and 1,000 Deployments got a new image."""
+
+    def make(directory: Path) -> None:
+        # Events are in an etcd of their own.
+        real = {key: value for key, value in _real_objects().items() if not key.startswith(b"/registry/events/")}
+        shop = {key: value for key, value in real.items() if b"shop" in key.split(b"/")}
+        count = -(-objects // len(shop))
+
+        def copies(numbers: Iterable[int], prefix: bytes = b"") -> Iterator[Change]:
+            for number in numbers:
+                name = namespace(number).encode()
+                for key, value in shop.items():
+                    if key.startswith(prefix):
+                        yield key.replace(b"shop", name), value.replace(b"shop", name)
+
+        later = [(key, None) for key, _ in copies(range(count - 20, count))] + list(copies(range(count, count + 20)))
+        later += [(key, value.replace(b"web:1", b"web:2")) for key, value in copies(range(1000), b"/registry/deployments/")]
+        for name, changes in (("before.db", []), ("after.db", later)):
+            writer = _Writer(directory / name)
+            writer.add(item for item in real.items() if item[0] not in shop)
+            writer.add(copies(range(count)))
+            # Old versions of pods fill the rest, as they do between two compactions.
+            pods = copies(itertools.cycle(range(count)), b"/registry/pods/")
+            writer.add(itertools.takewhile(lambda _, file=writer.file: file.tell() < megabytes * 1e6, pods))
+            writer.add(changes)
+            writer.finish()
+
+    directory = _make(f"large-database-{objects}-{megabytes}", make)
+    return directory / "before.db", directory / "after.db"
+
+
+def namespace(number: int) -> str:
+    """As long as `shop`, so that the lengths in protobuf stay right."""
+    return f"{number:04x}"
+
+
+def _real_objects() -> dict[bytes, bytes]:
+    database = gzip.decompress((FIXTURES / "kubernetes-objects/before.db.gz").read_bytes())
+
+    def entries(page: int) -> Iterator[tuple[bytes, bytes]]:
+        kind, count = struct.unpack_from("<HH", database, page * PAGE + 8)
+        for at in range(page * PAGE + 16, page * PAGE + 16 + count * 16, 16):
+            if kind == BRANCH:
+                yield from entries(*struct.unpack_from("<Q", database, at + 8))
+            else:
+                offset, key_size, size = struct.unpack_from("<III", database, at + 4)
+                yield struct.unpack_from(f"{key_size}s{size}s", database, at + offset)
+
+    _, root = max(struct.unpack_from("<Q24xQ", database, page * PAGE + 32)[::-1] for page in (0, 1))
+    records = (fields(record) for _, record in entries(*struct.unpack_from("<Q", dict(entries(root))[b"key"])))
+    newest = {record[1][0]: record.get(5) for record in records}
+    return {key: value[0] for key, value in newest.items() if value}
+
+
+class _Writer:
+    """Writes a snapshot as `etcdctl snapshot save` does: a database and its SHA-256."""
+
+    def __init__(self, path: Path) -> None:
+        self.file = path.open("w+b")
+        self.file.seek(2 * PAGE)
+        self._revisions = itertools.count(2)
+        # The first name and the number of each page of the bucket `key`.
+        self._pages: list[tuple[bytes, int]] = []
+
+    def add(self, changes: Iterable[Change]) -> None:
+        entries, size = [], 0
+        for key, value in changes:
+            revision = next(self._revisions)
+            name = struct.pack(">QcQ", revision, b"_", 0) + (b"" if value else b"t")
+            record = message((1, key), (2, revision), (3, revision), (4, 1), (5, value)) if value else message((1, key))
+            # Like bbolt, this puts at least two entries on a page.
+            if len(entries) > 1 and size + len(record) > 0.9 * PAGE:
+                self._pages.append((entries[0][0], self._leaf(entries)))
+                entries, size = [], 0
+            entries.append((name, record))
+            size += 16 + len(name) + len(record)
+        if entries:
+            self._pages.append((entries[0][0], self._leaf(entries)))
+
+    def finish(self) -> None:
+        pages = self._pages
+        while len(pages) > 1:
+            pages = [(pages[at][0], self._branch(pages[at : at + 100])) for at in range(0, len(pages), 100)]
+        buckets = {b"key": pages[0][1], b"lease": self._leaf([]), b"meta": self._leaf([(b"consistent_index", (1).to_bytes(8, "big"))])}
+        root = self._leaf([(name, struct.pack("<QQ", page, 0)) for name, page in buckets.items()], flags=1)
+        freelist = self._page(FREELIST, 0, b"")
+        self.file.seek(0)
+        for transaction in (0, 1):
+            meta = struct.pack("<4I5Q", 0xED0CDAED, 2, PAGE, 0, root, 0, freelist, freelist + 1, transaction)
+            fnv = 0xCBF29CE484222325
+            for byte in meta:
+                fnv = (fnv ^ byte) * 0x100000001B3 % 2**64
+            self._page(META, 0, meta + struct.pack("<Q", fnv))
+        self.file.seek(0)
+        self.file.write(hashlib.file_digest(self.file, "sha256").digest())
+        self.file.close()
+
+    def _leaf(self, entries: list[tuple[bytes, bytes]], flags: int = 0) -> int:
+        heads = data = b""
+        for name, value in entries:
+            heads += struct.pack("<4I", flags, 16 * len(entries) - len(heads) + len(data), len(name), len(value))
+            data += name + value
+        return self._page(LEAF, len(entries), heads + data)
+
+    def _branch(self, children: list[tuple[bytes, int]]) -> int:
+        heads = data = b""
+        for name, page in children:
+            heads += struct.pack("<IIQ", 16 * len(children) - len(heads) + len(data), len(name), page)
+            data += name
+        return self._page(BRANCH, len(children), heads + data)
+
+    def _page(self, kind: int, count: int, body: bytes) -> int:
+        number, overflow = self.file.tell() // PAGE, (15 + len(body)) // PAGE
+        self.file.write((struct.pack("<QHHI", number, kind, count, overflow) + body).ljust((overflow + 1) * PAGE, b"\0"))
+        return number
