@@ -8,7 +8,7 @@ SHELL := bash
 
 # Always use the same packages and targets. Otherwise cargo may enable other features, and compile the SDKs again.
 CARGO_FLAGS := --locked --workspace --tests
-FUNCTIONS := converge audit restore undelete
+FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
 # pip doesn't compile the packages. If Python couldn't keep its byte code either, each test process would compile moto again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -39,9 +39,9 @@ test: ## Run all tests
 	$(PYTHON) -m pytest -q -n auto --maxprocesses 8 tests
 
 .PHONY: bench
-bench: .venv/installed ## Compare the speed of the functions with boto3 and Terraform
-	cargo build --locked --release --bins $(FUNCTIONS:%=-p %)
-	$(PYTHON) tests/bench.py
+bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=objects runs one part
+	cargo build --locked --release --workspace --bins
+	$(PYTHON) tests/bench.py $(ONLY)
 
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed ## Check format, Rust code, the template, and links in the documentation

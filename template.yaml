@@ -79,11 +79,6 @@ Parameters:
     Description: >-
       Optional. ARNs of the customer managed KMS keys that encrypt etcd volumes or the state store, separated by commas.
       Add the account's default key for EBS if it is a customer managed key.
-  Undelete:
-    Type: String
-    Default: 'false'
-    AllowedValues: ['true', 'false']
-    Description: Whether to deploy the function undelete. People who may invoke it can read the objects in the clusters.
 
 Conditions:
   HasOwnTopic: !Equals [!Ref AlertTopicArn, '']
@@ -92,7 +87,6 @@ Conditions:
   IsBoundaryArn: !Equals [!Select [0, !Split [':', !Ref PermissionsBoundary]], arn]
   HasKmsKeys: !Not [!Equals [!Join ['', !Ref KmsKeyArns], '']]
   HasStateStore: !Not [!Equals [!Ref StateStore, '']]
-  HasUndelete: !Equals [!Ref Undelete, 'true']
 
 Globals:
   Function:
@@ -365,17 +359,6 @@ Resources:
                   BoolIfExists: {kms:GrantIsForAWSResource: 'true'}
               - !Ref AWS::NoValue
 
-  UndeleteFunction:
-    Type: AWS::Serverless::Function
-    Condition: HasUndelete
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: undelete}}
-    Properties:
-      FunctionName: etcd-backup-undelete
-      Description: Returns deleted Kubernetes objects from a backup
-      MemorySize: 1769
-      EphemeralStorage: {Size: 10240}
-      Policies: [!Ref ReadBackups]
-
   SendAlerts:
     Type: AWS::IAM::ManagedPolicy
     Properties:
@@ -500,8 +483,8 @@ Resources:
     Condition: HasAlertEmail
     Properties: {TopicArn: !Ref Alerts, Protocol: email, Endpoint: !Ref AlertEmail}
 
-  # There is no alarm for restore and undelete, because the person who invokes them sees the errors. The audit reports
-  # restores that don't end.
+  # There is no alarm for restore, because the person who invokes it sees the errors. The audit reports restores that
+  # don't end.
   ScheduledFunctionFailed:
     Type: AWS::CloudWatch::Alarm
     Properties:

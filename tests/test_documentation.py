@@ -76,6 +76,14 @@ def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, 
     assert not changes(aws)
 
 
+def test_the_readme_shows_what_get_prints_for_a_file(aws, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    [session] = blocks("README.md", "Look into a backup", "console")
+    for example in session.split("$ etcd-backup ")[1:]:
+        line, _, shown = example.partition("\n")
+        assert re.fullmatch(".*".join(map(re.escape, shown.split("…\n"))), aws.command(*line.split()).stdout, re.DOTALL)
+
+
 def test_the_first_steps_work_right_after_the_deployment(aws, cluster, shell):
     aws.invoke("converge", {})
     before = resources(aws)
@@ -133,11 +141,12 @@ def test_deleted_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp
     cluster = aws.cluster(masters=1)
     put_on(aws, cluster, {"main/a": kubernetes_objects("before")})
     snapshots = cluster.back_up()
-    [find_objects] = blocks("docs/undelete.md", "Find the objects")
-    assert "Deployment" in run_bash(aws, find_objects, shell)
-    assert json.loads((tmp_path / "answer.json").read_text())["objects"]
-    assert "ClusterNotFound: " in run_bash(aws, find_objects.replace(cluster.name, "typo"), shell)
+    aws.advance(hours=3)
+    put_on(aws, cluster, {"main/a": kubernetes_objects("after")})
+    later = cluster.back_up()
+    look, undelete, find_snapshots, _ = blocks("docs/objects.md")
+    assert "name: web" in run_bash(aws, f"set -e\n{look}", shell)
+    assert "kind: Deployment" in run_bash(aws, f"kubectl() {{ cat; }}\n{undelete}", shell)
 
-    find_snapshots = blocks("docs/undelete.md", "Bring the data of volumes back")[0]
     printed = run_bash(aws, find_snapshots.replace("vol-0123456789abcdef0", cluster.volumes["events/a"]), shell)
-    assert re.findall(r"snap-\w+", printed) == [snapshots["events/a"]]
+    assert {*re.findall(r"snap-\w+", printed)} == {snapshots["events/a"], later["events/a"]}

@@ -5,7 +5,7 @@ import pytest
 from function import FunctionError
 
 
-@pytest.mark.parametrize("function", ["converge", "audit", "restore", "undelete"])
+@pytest.mark.parametrize("function", ["converge", "audit", "restore"])
 def test_an_unknown_field_is_an_error_with_its_name(aws, function):
     with pytest.raises(FunctionError, match="colour") as error:
         aws.invoke(function, {"colour": "red"})

@@ -31,7 +31,7 @@ TRUST_IN_EC2 = json.dumps(
 )
 DEPLOY = "docs/deploy.md"
 STATE_STORE = "my-kops-state"
-FUNCTIONS = ["converge", "audit", "restore", "undelete"]
+FUNCTIONS = ["converge", "audit", "restore"]
 
 
 @pytest.fixture(scope="module")
@@ -125,7 +125,6 @@ def functions(aws: Any, cloudformation: CloudFormation) -> dict[str, "DeployedFu
     """The functions of a stack. The table, the topic and the permissions boundary that they need exist, too."""
     parameters = {
         "CodeBucket": "my-code-eu-west-2",
-        "Undelete": "true",
         "PermissionsBoundary": "team/boundary",
         "KmsKeyArns": aws.boto("kms").create_key()["KeyMetadata"]["Arn"],
         "StateStore": f"s3://{STATE_STORE}",
@@ -191,7 +190,7 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     cluster.write_spec(cluster.write_control_files(STATE_STORE))
     cluster.back_up()
     with pytest.raises(FunctionError, match="no etcd volume"):
-        functions["undelete"].invoke({"cluster": "typo", "namespace": "shop"})
+        functions["restore"].invoke({"cluster": "typo", "action": "plan"})
     assert functions["restore"].invoke({"cluster": cluster.name, "action": "backup"})["backups"]
     aws.advance(hours=1)
     functions["restore"].invoke(schedule)  # the first check is a drill
@@ -200,7 +199,6 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     event = {"cluster": cluster.name, "kms_key_id": key}
     assert aws.plan_and_restore(event, settings=functions["restore"].settings)["stage"] == "done"
     cluster.back_up()  # only a customer's key can read these snapshots
-    assert functions["undelete"].invoke({"cluster": cluster.name, "namespace": "shop"})["objects"]
     aws.boto("kms").list_aliases()  # moto creates the keys of AWS now
     assert functions["restore"].invoke({**event, "action": "plan", "kms_key_id": "alias/aws/ebs"})["stage"] == "planned"
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy_id, State="DISABLED")

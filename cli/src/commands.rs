@@ -8,6 +8,7 @@ mod diff;
 mod download;
 mod get;
 mod restore;
+mod undelete;
 pub mod watch;
 
 use clap::{Args, CommandFactory, Subcommand};
@@ -66,6 +67,8 @@ pub enum Look {
     Get(get::Arguments),
     /// Show which objects were created, changed and deleted between two backups
     Diff(diff::Arguments),
+    /// Print deleted objects as YAML for kubectl create -f -, from the newest backup that has them
+    Undelete(undelete::Arguments),
     /// Save a backup as a file for etcdutl snapshot restore. It has all Secrets
     Download(download::Arguments),
 }
@@ -140,6 +143,7 @@ impl Look {
         match self {
             Self::Get(arguments) => get::run(arguments, reader, ui).await,
             Self::Diff(arguments) => diff::run(arguments, reader, ui).await,
+            Self::Undelete(arguments) => undelete::run(arguments, reader, ui).await,
             Self::Download(arguments) => download::run(arguments, reader, ui).await,
         }
     }

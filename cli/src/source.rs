@@ -110,6 +110,15 @@ pub struct State {
 }
 
 impl State {
+    pub fn new(backup: Backup, opened: read::Opened) -> Self {
+        Self {
+            name: format!("{} ({})", backup.id, with_age(backup.at, Timestamp::now())),
+            database: opened.database,
+            facts: Some(opened.facts),
+            backup: Some(backup),
+        }
+    }
+
     /// The backup as the answers of `restore` name it.
     pub fn backup_json(&self) -> Option<Value> {
         let Backup { id, at, source, .. } = self.backup.as_ref()?;
@@ -221,16 +230,7 @@ impl<'a> Reader<'a> {
             self.ui
                 .warning(&format!("kops's own backups can't be read: {failure}"));
         }
-        Ok(State {
-            name: format!(
-                "{} ({})",
-                choice.backup.id,
-                with_age(choice.backup.at, Timestamp::now())
-            ),
-            database: choice.opened.database,
-            facts: Some(choice.opened.facts),
-            backup: Some(choice.backup),
-        })
+        Ok(State::new(choice.backup, choice.opened))
     }
 
     async fn account(&self) -> &Account<'a> {

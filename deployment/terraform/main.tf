@@ -36,7 +36,6 @@ variable "kms_key_arns" {
   type    = list(string)
   default = null
 }
-variable "undelete" { default = null }
 
 locals {
   release = coalesce(var.release, path.module)
@@ -56,7 +55,6 @@ locals {
     AlertTopicArn       = var.alert_topic_arn
     StateStore          = var.state_store
     KmsKeyArns          = var.kms_key_arns == null ? null : join(",", var.kms_key_arns)
-    Undelete            = var.undelete
   }
 }
 

@@ -8,7 +8,7 @@ from .call import LATER, Answer, AwsError, Call
 if TYPE_CHECKING:
     from .aws import EmulatedAws
 
-_FUNCTIONS = {f"etcd-backup-{name}": name for name in ("audit", "converge", "restore", "undelete")}
+_FUNCTIONS = {f"etcd-backup-{name}": name for name in ("audit", "converge", "restore")}
 
 
 def function_arn(aws: "EmulatedAws", call: Call) -> str:

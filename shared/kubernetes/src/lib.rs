@@ -1,0 +1,10 @@
+//! Kubernetes' keys and objects, as etcd stores them. This crate does no I/O.
+
+#![warn(missing_docs)]
+
+pub mod compare;
+pub mod contents;
+pub mod key;
+pub mod object;
+pub mod selection;
+pub mod undelete;

@@ -1,0 +1,256 @@
+//! Selects the stored objects that can be created again, in an order in which the API server accepts them.
+//!
+//! Only one object is in memory at a time. So [`select`] returns where the objects are, and [`Offer::prepare`] edits each
+//! one when it is printed.
+
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+pub use self::rules::{Reason, Volume, needs_service};
+use self::rules::{is_being_deleted, is_recreated, is_written_by_the_cluster, order, text};
+use crate::key::Key;
+use crate::object::{Object, Unreadable, decode};
+use crate::selection::Selection;
+
+/// The kind of the definitions of custom resources.
+pub const DEFINITION: &str = "CustomResourceDefinition";
+const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
+const NAMESPACES: &str = "/registry/namespaces/";
+const SERVICES: &str = "/registry/services/specs/";
+const VOLUMES: &str = "/registry/persistentvolumes/";
+
+/// What a database has of the objects that a person asks for. `P` is the position of a value.
+#[derive(Debug)]
+pub struct Found<'a, P> {
+    /// The objects, in the order in which to create them.
+    pub offers: Vec<Offer<'a, P>>,
+    /// The custom resources whose definitions are among the offers. The API server only accepts them a moment later.
+    pub later: Vec<Offer<'a, P>>,
+    /// The objects that can't or shouldn't be created again, although a person may look for them.
+    pub left_out: Vec<LeftOut<'a>>,
+    /// Whether some of the objects are in neither list, because Kubernetes creates them again.
+    pub has_recreated: bool,
+    /// The kinds of all objects with the right namespace and name.
+    pub kinds: BTreeSet<String>,
+    /// Whether the database is from a time when the objects existed, before their namespace or definition was deleted.
+    pub is_in_time: bool,
+}
+
+/// An object that can be created again.
+#[derive(Debug)]
+pub struct Offer<'a, P> {
+    /// Its key.
+    pub key: Key<'a>,
+    /// For example `Deployment`.
+    pub kind: String,
+    /// Where its value is.
+    pub position: &'a P,
+    /// The volume of a PersistentVolumeClaim.
+    pub volume: Option<Box<Volume>>,
+    /// Whether it is a Service of the type LoadBalancer.
+    pub is_load_balancer: bool,
+    /// Whether it is a custom resource whose definition is in the database.
+    pub has_definition: bool,
+    /// Whether it is a definition whose custom resources are in the database.
+    pub has_objects: bool,
+    /// How many of its fields are lost, because a newer Kubernetes has stored it.
+    pub unknown_fields: usize,
+}
+
+/// An object that isn't offered.
+#[derive(Debug)]
+pub struct LeftOut<'a> {
+    /// Its key.
+    pub key: Key<'a>,
+    /// For example `Secret`.
+    pub kind: String,
+    /// Why it is left out.
+    pub reason: Reason,
+}
+
+impl<P> Offer<'_, P> {
+    /// The object without the fields that refer to the deleted one.
+    pub fn prepare(&self, stored: &[u8]) -> Result<Value, Unreadable> {
+        let mut object = decode(stored)?.json;
+        rules::remove_old_identity(&self.key, &mut object, self.volume.as_deref());
+        Ok(object)
+    }
+}
+
+/// Whether [`select`] needs this key. Besides the objects, it needs namespaces, volumes and custom resources.
+pub fn needs(selection: &Selection, key: &[u8]) -> bool {
+    let is_in = |folder: &str| key.starts_with(folder.as_bytes());
+    is_in(NAMESPACES)
+        || is_in(VOLUMES)
+        || Key::parse(key).is_some_and(|key| key.group.is_some() || selection.may_match(&key))
+}
+
+/// Decides about each object that a person asks for.
+///
+/// # Errors
+///
+/// Only those of `read`, which returns the value at a position.
+pub fn select<'a, P, E>(
+    selection: &Selection,
+    with_secrets: bool,
+    positions: &'a BTreeMap<Box<[u8]>, P>,
+    read: &dyn Fn(&P) -> Result<Vec<u8>, E>,
+) -> Result<Found<'a, P>, E> {
+    let mut related = Related {
+        positions,
+        read,
+        volumes: BTreeMap::new(),
+        definition: (String::new(), Value::Null),
+    };
+    let mut found = Found {
+        offers: Vec::new(),
+        later: Vec::new(),
+        left_out: Vec::new(),
+        has_recreated: false,
+        kinds: BTreeSet::new(),
+        is_in_time: false,
+    };
+    if let Some(namespace) = &selection.namespace {
+        let key = format!("{NAMESPACES}{namespace}");
+        if !positions.contains_key(key.as_bytes()) || is_being_deleted(&related.object(&key)?) {
+            return Ok(found);
+        }
+        found.is_in_time = !selection.has_kinds();
+    }
+    for (key, position) in positions {
+        let Some(key) = Key::parse(key).filter(|key| selection.may_match(key)) else {
+            continue;
+        };
+        let stored = read(position)?;
+        let kind = key.kind(&stored);
+        found.kinds.insert(kind.clone());
+        if !selection.matches(&key, &kind) {
+            continue;
+        }
+        if is_written_by_the_cluster(&key) {
+            found.has_recreated = true;
+            continue;
+        }
+        let Object {
+            json: object,
+            unknown_fields,
+        } = match decode(&stored) {
+            Ok(object) => object,
+            Err(error) => {
+                let reason = Reason::Unreadable(error);
+                found.left_out.push(LeftOut { key, kind, reason });
+                found.is_in_time = true;
+                continue;
+            }
+        };
+        if is_recreated(&key, &object, &related.service(&key)?) {
+            found.has_recreated = true;
+            continue;
+        }
+        let volume = related.volume(&key, &object)?.map(Box::new);
+        let definition = related.definition(&key)?;
+        let own_definition = if kind == DEFINITION {
+            &object
+        } else {
+            definition
+        };
+        found.is_in_time |= !is_being_deleted(own_definition);
+        match rules::reason_to_leave_out(&key, &object, definition, with_secrets) {
+            Some(reason) => found.left_out.push(LeftOut { key, kind, reason }),
+            None => found.offers.push(Offer {
+                is_load_balancer: kind == "Service" && object["spec"]["type"] == "LoadBalancer",
+                has_definition: !definition.is_null(),
+                has_objects: kind == DEFINITION && has_objects(key.name, positions),
+                key,
+                kind,
+                position,
+                volume,
+                unknown_fields,
+            }),
+        }
+    }
+    let offers = &mut found.offers;
+    let definitions = offers.iter().filter(|offer| offer.kind == DEFINITION);
+    let definitions: BTreeSet<&str> = definitions.map(|offer| offer.key.name).collect();
+    let is_later = |offer: &mut Offer<P>| definitions.contains(&*resource(&offer.key));
+    found.later = offers.extract_if(.., is_later).collect();
+    offers.sort_by_cached_key(|offer| (order(&offer.key, &offer.kind), offer.kind.clone()));
+    Ok(found)
+}
+
+fn has_objects<P>(definition: &str, positions: &BTreeMap<Box<[u8]>, P>) -> bool {
+    let (plural, group) = definition.split_once('.').unwrap_or_default();
+    let folder: Box<[u8]> = format!("/registry/{group}/{plural}/").into_bytes().into();
+    let first = positions.range(folder.clone()..).next();
+    first.is_some_and(|(key, _)| key.starts_with(&folder))
+}
+
+/// Reads the objects that others refer to. Many may refer to the same one, so it isn't decoded for each of them.
+struct Related<'a, P, E> {
+    positions: &'a BTreeMap<Box<[u8]>, P>,
+    read: &'a dyn Fn(&P) -> Result<Vec<u8>, E>,
+    volumes: BTreeMap<String, Option<Volume>>,
+    /// The last definition, with its name. The keys of its objects follow each other.
+    definition: (String, Value),
+}
+
+impl<P, E> Related<'_, P, E> {
+    /// `Null` if it is missing or can't be decoded.
+    fn object(&self, key: &str) -> Result<Value, E> {
+        let stored = self.positions.get(key.as_bytes()).map(self.read);
+        let object = stored.transpose()?.and_then(|stored| decode(&stored).ok());
+        Ok(object.map(|object| object.json).unwrap_or_default())
+    }
+
+    /// The Service that belongs to Endpoints.
+    fn service(&self, key: &Key) -> Result<Value, E> {
+        match (key.plural, key.namespace) {
+            ("endpoints", Some(namespace)) if key.group.is_none() => {
+                self.object(&format!("{SERVICES}{namespace}/{}", key.name))
+            }
+            _ => Ok(Value::Null),
+        }
+    }
+
+    /// The volume of a claim.
+    fn volume(&mut self, key: &Key, claim: &Value) -> Result<Option<Volume>, E> {
+        let name = text(&claim["spec"]["volumeName"]);
+        if (key.group, key.plural) != (None, "persistentvolumeclaims") || !is_name(name) {
+            return Ok(None);
+        }
+        let key = format!("{VOLUMES}{name}");
+        if self.positions.contains_key(key.as_bytes()) && !self.volumes.contains_key(name) {
+            let volume = Volume::new(name, &self.object(&key)?);
+            self.volumes.insert(name.to_owned(), volume);
+        }
+        Ok(self.volumes.get(name).cloned().flatten())
+    }
+
+    /// The definition of a custom resource.
+    fn definition(&mut self, key: &Key) -> Result<&Value, E> {
+        let name = resource(key);
+        if self.definition.0 != name {
+            let definition = self.object(&format!("{DEFINITIONS}{name}"))?;
+            self.definition = (name, definition);
+        }
+        Ok(&self.definition.1)
+    }
+}
+
+/// The kind as a command names it: `deployments` or `widgets.example.com`. The latter is the name of its definition, too.
+pub fn resource(key: &Key) -> String {
+    match key.group {
+        Some(group) => format!("{}.{group}", key.plural),
+        None => key.plural.to_owned(),
+    }
+}
+
+/// Whether a text begins like the name of a volume or a resource. Then no program takes it for an option.
+pub fn is_name(text: &str) -> bool {
+    text.starts_with(|first: char| first.is_ascii_alphanumeric())
+}

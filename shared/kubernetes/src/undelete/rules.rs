@@ -1,0 +1,316 @@
+//! Which objects can be created again, and which of their fields must go.
+//!
+//! tests/fixtures/kubernetes-objects/README.md has the sources, and what was tried on a real API server.
+
+use std::fmt;
+
+use serde_json::Value;
+
+use super::DEFINITION;
+use crate::key::Key;
+use crate::object::Unreadable;
+
+/// The length of the longest name that Kubernetes accepts.
+const NAME_MAX: usize = 253;
+
+/// Why an object is left out.
+#[derive(Debug, thiserror::Error)]
+pub enum Reason {
+    /// It can't be decoded.
+    #[error(transparent)]
+    Unreadable(Unreadable),
+    /// It only waited for its finalizers.
+    #[error("was being deleted; for an earlier backup, add --at")]
+    BeingDeleted,
+    /// It has this API version. Objects are stored in an old one until they are changed.
+    #[error("stored in {0}, an API version that Kubernetes has removed")]
+    VersionRemoved(String),
+    /// The same for a custom resource.
+    #[error("stored in {0}, which its definition no longer serves")]
+    VersionNotServed(String),
+    /// It is a custom resource that a controller owns.
+    #[error("its owner creates it again")]
+    Owned,
+    /// It is a Job, or a custom resource like one.
+    #[error("finished, and would run again")]
+    Finished,
+    /// It is a Secret with a token.
+    #[error("a token of the old ServiceAccount, which is no longer valid")]
+    OldToken,
+    /// It is any other Secret.
+    #[error("not asked for; add --secrets")]
+    Secret,
+    /// It is a PersistentVolume with the reclaim policy `Delete`.
+    #[error("if it was deleted, so was its disk")]
+    DiskDeleted,
+}
+
+/// The volume of a claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    /// The name of the PersistentVolume.
+    pub name: String,
+    /// The EBS volume's id, or the id of another kind of disk.
+    disk: String,
+    reclaim_policy: String,
+}
+
+impl Volume {
+    pub(super) fn new(name: &str, volume: &Value) -> Option<Self> {
+        let spec = volume.get("spec")?;
+        // Volumes of Kubernetes' former own driver have an id like `aws://eu-west-2a/vol-0a`.
+        let former = text(&spec["awsElasticBlockStore"]["volumeID"]).rsplit('/');
+        let mut ids = [text(&spec["csi"]["volumeHandle"])]
+            .into_iter()
+            .chain(former.take(1));
+        Some(Self {
+            name: name.to_owned(),
+            disk: limited(ids.find(|id| !id.is_empty()).unwrap_or(name)),
+            reclaim_policy: limited(text(&spec["persistentVolumeReclaimPolicy"])),
+        })
+    }
+
+    /// Whether Kubernetes deletes the disk together with the claim.
+    pub fn is_deleted_with_claim(&self) -> bool {
+        self.reclaim_policy == "Delete"
+    }
+}
+
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        write!(f, "{}, reclaim policy {}", self.disk, self.reclaim_policy)?;
+        if self.is_deleted_with_claim() {
+            f.write_str(": deleted with the claim, so the new one will be empty")?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the API server or the nodes write all objects of this kind.
+pub(super) fn is_written_by_the_cluster(key: &Key) -> bool {
+    let plurals = [
+        "events",
+        "leases",
+        "nodes",
+        "csinodes",
+        "volumeattachments",
+        "ipaddresses",
+        "servicecidrs",
+        "certificatesigningrequests",
+    ];
+    key.group.is_none() && plurals.contains(&key.plural)
+}
+
+/// Whether the API server or one of Kubernetes' own controllers creates the object again. `service` is that of Endpoints.
+pub(super) fn is_recreated(key: &Key, object: &Value, service: &Value) -> bool {
+    let metadata = &object["metadata"];
+    let has_label = |label: &str| metadata["labels"].get(label).is_some();
+    if key.group.is_some() {
+        return has_label("kube-aggregator.kubernetes.io/automanaged");
+    }
+    if has_label("kubernetes.io/bootstrapping") {
+        return true;
+    }
+    match text(&object["kind"]) {
+        "Service" | "Endpoints" | "EndpointSlice"
+            if (key.namespace, key.name) == (Some("default"), "kubernetes") =>
+        {
+            true
+        }
+        "ReplicaSet" | "Pod" | "Job" | "EndpointSlice" | "ControllerRevision" => {
+            has_controller(object)
+        }
+        // Older API servers don't set the label.
+        "Endpoints" => {
+            let selector = service["spec"]["selector"].as_object();
+            has_label("endpoints.kubernetes.io/managed-by")
+                || selector.is_some_and(|selector| !selector.is_empty())
+        }
+        "FlowSchema" | "PriorityLevelConfiguration" => {
+            metadata["annotations"]["apf.kubernetes.io/autoupdate-spec"] == "true"
+        }
+        "PriorityClass" => key.name.starts_with("system-"),
+        "ServiceAccount" => key.name == "default",
+        "ConfigMap" => matches!(
+            key.name,
+            "kube-root-ca.crt" | "kube-apiserver-legacy-service-account-token-tracking"
+        ),
+        "Namespace" => matches!(
+            key.name,
+            "default" | "kube-system" | "kube-public" | "kube-node-lease"
+        ),
+        _ => false,
+    }
+}
+
+/// `None` if the object can be created again. `definition` is that of a custom resource.
+pub(super) fn reason_to_leave_out(
+    key: &Key,
+    object: &Value,
+    definition: &Value,
+    with_secrets: bool,
+) -> Option<Reason> {
+    let (version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
+    let is_secret =
+        (version, kind) == ("v1", "Secret") || (key.group, key.plural) == (None, "secrets");
+    let is_built_in = |built_in| key.group.is_none() && kind == built_in;
+    let is_custom = key.group.is_some();
+    Some(if !is_served(version, definition) {
+        Reason::VersionNotServed(limited(version))
+    } else if is_custom && has_controller(object) {
+        Reason::Owned
+    } else if is_being_deleted(object) {
+        Reason::BeingDeleted
+    } else if is_removed(version, kind) {
+        Reason::VersionRemoved(limited(version))
+    } else if is_built_in("Job") && is_finished(object)
+        || is_custom && object["status"]["completionTime"].is_string()
+    {
+        Reason::Finished
+    } else if is_secret && object["type"] == "kubernetes.io/service-account-token" {
+        Reason::OldToken
+    } else if is_secret && !with_secrets {
+        Reason::Secret
+    } else if is_built_in("PersistentVolume")
+        && object["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+    {
+        Reason::DiskDeleted
+    } else {
+        return None;
+    })
+}
+
+pub(super) fn is_being_deleted(object: &Value) -> bool {
+    !object["metadata"]["deletionTimestamp"].is_null()
+}
+
+fn has_controller(object: &Value) -> bool {
+    items(&object["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
+}
+
+fn is_finished(job: &Value) -> bool {
+    items(&job["status"]["conditions"]).any(|condition| {
+        matches!(text(&condition["type"]), "Complete" | "Failed") && condition["status"] == "True"
+    })
+}
+
+/// Whether the API server accepts custom resources in this version. After an upgrade, old ones may be stored in another.
+fn is_served(api_version: &str, definition: &Value) -> bool {
+    let version = api_version.rsplit('/').next().unwrap_or_default();
+    // Real definitions have a few versions. The limit keeps a hostile one from slowing down each of its objects.
+    let mut versions = items(&definition["spec"]["versions"]).take(100);
+    !versions.any(|found| found["name"] == version && found["served"] == false)
+}
+
+/// Whether Kubernetes no longer accepts this kind in this version.
+///
+/// Source: Kubernetes, "Deprecated API Migration Guide".
+fn is_removed(api_version: &str, kind: &str) -> bool {
+    match api_version {
+        "extensions/v1beta1" | "apps/v1beta1" | "apps/v1beta2" | "policy/v1beta1" => true,
+        "batch/v1beta1" | "batch/v2alpha1" | "autoscaling/v2beta1" | "autoscaling/v2beta2" => true,
+        "discovery.k8s.io/v1beta1" | "node.k8s.io/v1beta1" | "scheduling.k8s.io/v1beta1" => true,
+        "rbac.authorization.k8s.io/v1beta1" => true,
+        // Newer kinds still have these versions.
+        "admissionregistration.k8s.io/v1beta1" => kind.ends_with("WebhookConfiguration"),
+        "networking.k8s.io/v1beta1" => kind.starts_with("Ingress"),
+        "storage.k8s.io/v1beta1" => kind != "VolumeAttributesClass",
+        version => version.starts_with("flowcontrol.apiserver.k8s.io/v1beta"),
+    }
+}
+
+/// Removes the fields that refer to the deleted object's identity, its owner, its node or its volume.
+pub(super) fn remove_old_identity(key: &Key, object: &mut Value, volume: Option<&Volume>) {
+    let identity = [
+        "selfLink",
+        "uid",
+        "resourceVersion",
+        "generation",
+        "creationTimestamp",
+        "deletionGracePeriodSeconds",
+        "ownerReferences",
+        "managedFields",
+    ];
+    remove(object, "/metadata", &identity);
+    match text(&object["kind"]) {
+        _ if key.group.is_some() => {}
+        "Pod" => remove(object, "/spec", &["nodeName", "ephemeralContainers"]),
+        "PersistentVolumeClaim" => {
+            let bound = [
+                "pv.kubernetes.io/bind-completed",
+                "pv.kubernetes.io/bound-by-controller",
+                "volume.kubernetes.io/selected-node",
+            ];
+            remove_labels_and_annotations(object, "/metadata", &bound);
+            if volume.is_some_and(Volume::is_deleted_with_claim) {
+                // Then the claim gets a new volume.
+                remove(object, "/spec", &["volumeName"]);
+            }
+        }
+        "PersistentVolume" => remove(object, "/spec/claimRef", &["uid", "resourceVersion"]),
+        // Without manualSelector, the API server generates the selector.
+        "Job" if object["spec"]["manualSelector"] != true => {
+            let uids = ["controller-uid", "batch.kubernetes.io/controller-uid"];
+            remove(object, "/spec", &["selector"]);
+            remove_labels_and_annotations(object, "/metadata", &uids);
+            remove_labels_and_annotations(object, "/spec/template/metadata", &uids);
+        }
+        _ => {}
+    }
+}
+
+/// Removes fields from the map at a JSON pointer.
+fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
+    if let Some(Value::Object(map)) = object.pointer_mut(pointer) {
+        map.retain(|field, _| !fields.contains(&field.as_str()));
+    }
+}
+
+fn remove_labels_and_annotations(object: &mut Value, metadata: &str, keys: &[&str]) {
+    for field in ["labels", "annotations"] {
+        let pointer = format!("{metadata}/{field}");
+        remove(object, &pointer, keys);
+        let rest = object.pointer(&pointer).and_then(Value::as_object);
+        if rest.is_some_and(|rest| rest.is_empty()) {
+            remove(object, metadata, &[field]);
+        }
+    }
+}
+
+/// The position of a kind in the order of creation.
+///
+/// The namespace comes first, then what pods need, and what starts pods comes late. Quotas come last, because a new quota
+/// refuses pods until it is calculated. What needs a service does harm until that runs.
+pub(super) fn order(key: &Key, kind: &str) -> u8 {
+    match kind {
+        _ if needs_service(kind) => 5,
+        DEFINITION => 0,
+        _ if key.group.is_some() => 3,
+        "Namespace" => 0,
+        "ServiceAccount" | "ConfigMap" | "PersistentVolumeClaim" => 1,
+        "Pod" | "ReplicationController" | "ReplicaSet" | "Deployment" | "StatefulSet" => 3,
+        "DaemonSet" | "Job" | "CronJob" => 3,
+        "ResourceQuota" => 4,
+        _ => 2,
+    }
+}
+
+/// Whether the API server calls a service because of such an object.
+///
+/// Without its service, a webhook refuses other objects, and an APIService keeps namespaces from being deleted.
+pub fn needs_service(kind: &str) -> bool {
+    kind.ends_with("WebhookConfiguration") || kind == "APIService"
+}
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// The beginning of a text that stays in memory.
+fn limited(text: &str) -> String {
+    text.chars().take(NAME_MAX).collect()
+}
