@@ -181,6 +181,12 @@ fn read(state: &State, found: &Found, with_secrets: bool, ui: &Ui) -> Result<Val
     if !with_secrets && object.hide_secret_values() {
         ui.warning("The values of Secrets are hidden. To print them, add --secrets.");
     }
+    // The API server stores no phase for a new claim, and adds it whenever it reads one.
+    if found.kind == "PersistentVolumeClaim"
+        && let Some(Value::Object(status)) = object.json.get_mut("status")
+    {
+        status.entry("phase").or_insert("Pending".into());
+    }
     if let Some(metadata) = object
         .json
         .get_mut("metadata")
