@@ -203,19 +203,16 @@ fn read(state: &State, found: &Found, with_secrets: bool, ui: &Ui) -> Result<Val
 
 /// Says what is in a backup, and how many objects of each kind.
 fn summarize(state: &State, selection: &Selection, ui: &Ui) -> Result<Exit, Failure> {
-    let (mut contents, mut kinds, mut encrypted) =
-        (Contents::default(), BTreeMap::new(), BTreeMap::new());
-    for (key, position) in state.database.live(&|_| true)? {
-        let stored = state.database.value(&position)?;
-        contents.add(&key, &stored);
-        if let Some(key) = Key::parse(&key).filter(|key| selection.may_match(key)) {
-            let kind = key.kind(&stored);
-            if object::is_encrypted(&stored) {
+    let (mut kinds, mut encrypted) = (BTreeMap::new(), BTreeMap::new());
+    let contents = Contents::read(&state.database, Timestamp::MAX, |key, stored| {
+        if selection.may_match(&key) {
+            let kind = key.kind(stored);
+            if object::is_encrypted(stored) {
                 *encrypted.entry(kind.clone()).or_insert(0) += 1;
             }
             *kinds.entry(kind).or_insert(0) += 1;
         }
-    }
+    })?;
     let summary = state.database.summary()?;
     let size_bytes = state
         .database
@@ -226,7 +223,7 @@ fn summarize(state: &State, selection: &Selection, ui: &Ui) -> Result<Exit, Fail
         .facts
         .as_ref()
         .map(|facts| facts.data_at)
-        .or(contents.renewed_at);
+        .or(contents.written_at);
     let kubernetes_version = Objects::new(&contents).kubernetes_version;
     let etcd_version = state
         .facts

@@ -213,8 +213,7 @@ impl Search<'_> {
         at: Timestamp,
     ) -> Result<Option<Objects>, Failure> {
         loop {
-            let is_allowed =
-                |backup: &Backup, _: Option<&str>| backup.at <= at && !backup.is_pending;
+            let is_allowed = |backup: &Backup, _: Option<&_>| backup.at <= at && !backup.is_pending;
             let allowed = catalog.read_newest(is_allowed).await.map_err(Error::from)?;
             let Next::Take(backup, _) = allowed.newest() else {
                 return Ok(None);

@@ -205,6 +205,7 @@ fn plan(at: &str) -> Plan {
             id: BackupId::Snapshot("snap-1".into()),
             at: time(at),
             source: Source::Volume("vol-main-a".into()),
+            member: None,
             is_pending: false,
         },
         data: None,
@@ -529,6 +530,7 @@ fn clusters_that_could_not_be_restored() {
         format!("{} {}", audit.worst, kinds.join(", "))
     };
     let doubtful = Doubtful {
+        is_rival: false,
         backup: plan(NOW).backup,
         earlier: None,
     };

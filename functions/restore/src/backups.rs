@@ -3,7 +3,7 @@
 use etcd_backup_aws::ec2;
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_core::answer::{BackupList, ListedBackup, TakenSnapshot};
-use etcd_backup_core::backup::{Backup, Backups, Verdict};
+use etcd_backup_core::backup::{Backup, Backups, TAKEN_TOGETHER, Verdict};
 use etcd_backup_core::cluster::{VolumeState, has_etcd_tag};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
@@ -12,15 +12,12 @@ use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::RESTORE;
 use futures::future::join_all;
 use itertools::Itertools;
-use jiff::SignedDuration;
 
 use crate::inventory::Inventory;
 use crate::{Context, tags};
 
 /// How many lines with backups the text of `list` has.
 const LINES_MAX: usize = 25;
-/// Snapshots of different volumes within this time are shown together.
-const TAKEN_TOGETHER: SignedDuration = SignedDuration::from_mins(30);
 
 /// Lists the backups of a cluster, without reading any.
 pub async fn list(
@@ -49,7 +46,15 @@ pub async fn list(
 
 fn listed(backup: &Backup, backups: &Backups) -> ListedBackup {
     let (good, contents) = match backups.known.get(&backup.id) {
-        Some(Verdict::Good(facts)) => (Some(true), Some(facts.contents(backup.at))),
+        Some(Verdict::Good(facts)) => {
+            let fault = facts
+                .fault
+                .map(|fault| format!("; faulty, because {fault}"));
+            (
+                Some(true),
+                Some(facts.contents(backup.at) + &fault.unwrap_or_default()),
+            )
+        }
         Some(Verdict::Damaged(reason)) => (Some(false), Some(reason.clone())),
         _ => (None, None),
     };

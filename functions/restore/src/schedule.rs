@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{ec2, masters};
-use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::records::Remembered;
 use etcd_backup_core::cluster::clusters;
 use etcd_backup_core::error::AwsError;
@@ -181,7 +180,6 @@ pub async fn check(
         Ok((plan, backup)) => (Ok(plan), backup.filter(|_| with_drill)),
         Err(problem) => (Err(problem), None),
     };
-    log_failure(read_newest_of_each_source(context, cluster).await);
     (checks.entries, checks.locked_until) = (
         vec![Check {
             began_at,
@@ -194,20 +192,6 @@ pub async fn check(
         .await?;
     if let (Ok(plan), true) = (outcome, with_drill) {
         carry_out::drill(context, plan, backup).await?;
-    }
-    Ok(())
-}
-
-/// A daily check also reads the backups of the other members, because these may show problems of the running etcd.
-async fn read_newest_of_each_source(
-    context: Context<'_>,
-    cluster: &ClusterName,
-) -> Result<(), Problem> {
-    let mut catalog = Catalog::new(context.aws, context.settings, cluster).await?;
-    let all = catalog.backups.all.clone();
-    let completed = all.iter().filter(|backup| !backup.is_pending);
-    for backup in completed.unique_by(|backup| &backup.source).collect_vec() {
-        catalog.facts(backup).await?;
     }
     Ok(())
 }

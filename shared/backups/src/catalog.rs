@@ -17,6 +17,9 @@ use crate::read::{self, OpenError, Opened};
 use crate::records::Records;
 use crate::state_store;
 
+/// A database that is larger than this isn't kept on the disk while another one is read.
+const KEPT_BYTES_MAX: u64 = 1 << 30;
+
 /// The backups of a cluster, and where they come from.
 #[derive(Debug)]
 pub struct Catalog<'a> {
@@ -24,10 +27,8 @@ pub struct Catalog<'a> {
     pub(crate) records: Records<'a>,
     /// The cluster's name.
     pub cluster: ClusterName,
-    /// The backups whose verdicts are from this invocation.
-    read_now: BTreeSet<BackupId>,
-    /// The backup that was read last. There is only room on the disk for one.
-    last_read: Option<(BackupId, Opened)>,
+    /// Of the backups that were read, the one that is most likely to be opened next.
+    kept: Option<(Backup, Opened)>,
     /// The backups, and what is known about them.
     pub backups: Backups,
     /// All snapshots of the cluster.
@@ -48,26 +49,23 @@ impl<'a> Catalog<'a> {
         cluster: &ClusterName,
     ) -> Result<Self, Problem> {
         let records = Records::new(aws, settings);
-        let (snapshots, known, state_store) = tokio::join!(
+        let (volumes, snapshots, known, state_store) = tokio::join!(
+            ec2::cluster_volumes(aws, cluster),
             ec2::cluster_snapshots(aws, cluster),
             records.verdicts(cluster),
             state_store::read(aws, settings, cluster),
         );
-        let (snapshots, mut backups) = (
-            snapshots?,
-            Backups {
-                known: known?,
-                ..Backups::default()
-            },
-        );
-        let etcd = clusters(&[], &snapshots)
+        let (volumes, snapshots) = (volumes?, snapshots?);
+        let etcd = clusters(&volumes, &snapshots)
             .remove(cluster)
             .unwrap_or_default();
+        let mut backups = Backups {
+            known: known?,
+            restored_at: etcd.restored_at(),
+            ..Backups::default()
+        };
         backups.add(Backup::of_cluster(&etcd, &state_store.folders));
-        if snapshots.is_empty()
-            && backups.all.is_empty()
-            && ec2::cluster_volumes(aws, cluster).await?.is_empty()
-        {
+        if snapshots.is_empty() && backups.all.is_empty() && volumes.is_empty() {
             let with_masters = masters::clusters(aws).await.unwrap_or_default();
             if !with_masters.contains(cluster) {
                 // The state store may be all that is left of the cluster.
@@ -79,8 +77,7 @@ impl<'a> Catalog<'a> {
             aws,
             records,
             cluster: cluster.clone(),
-            read_now: BTreeSet::new(),
-            last_read: None,
+            kept: None,
             backups,
             snapshots,
             state_store,
@@ -89,31 +86,32 @@ impl<'a> Catalog<'a> {
 
     /// Reads backups until it is clear which of the allowed ones has the newest data. Returns the allowed ones.
     ///
-    /// That one is read whatever is remembered about it. `is_allowed` also gets the id of the backup's Kubernetes cluster, if
-    /// it is known.
+    /// `is_allowed` also gets what is in the backup, if that is known.
     pub async fn read_newest(
         &mut self,
-        is_allowed: impl Fn(&Backup, Option<&str>) -> bool,
+        is_allowed: impl Fn(&Backup, Option<&Facts>) -> bool,
     ) -> Result<Backups, AwsError> {
         loop {
             let all = &self.backups;
-            let allowed = all.filter(|backup| is_allowed(backup, all.kubernetes_id(backup)));
+            let allowed = all.filter(|backup| is_allowed(backup, all.facts(backup)));
             match allowed.newest() {
                 Next::Read(backup) => self.read(backup).await?,
-                Next::Take(backup, _) if !self.read_now.contains(&backup.id) => {
-                    self.read(backup).await?
-                }
                 _ => return Ok(allowed),
             }
         }
     }
 
-    /// Opens a backup, unless it was the last one to be read. `None` if it isn't good.
+    /// Opens a backup, whatever is remembered about it. `None` if it isn't good.
     pub async fn open(&mut self, backup: &Backup) -> Result<Option<Opened>, AwsError> {
-        if !matches!(&self.last_read, Some((id, _)) if *id == backup.id) {
+        if self
+            .kept
+            .as_ref()
+            .is_none_or(|(kept, _)| kept.id != backup.id)
+        {
+            self.kept = None;
             self.read(backup).await?;
         }
-        Ok(self.last_read.take().map(|(_, opened)| opened))
+        Ok(self.kept.take().map(|(_, opened)| opened))
     }
 
     /// What is in a backup, if it is good. Only reads it if nobody has read it yet.
@@ -130,12 +128,17 @@ impl<'a> Catalog<'a> {
     ///
     /// After a temporary failure of EBS, such as throttling. A missing permission is a verdict.
     async fn read(&mut self, backup: &Backup) -> Result<(), AwsError> {
-        // This makes room on the disk.
-        self.last_read = None;
+        self.kept
+            .take_if(|(_, kept)| kept.facts.size_bytes > KEPT_BYTES_MAX);
         let verdict = match self.fetch(backup).await {
             Ok(opened) => {
                 let facts = opened.facts.clone();
-                self.last_read = Some((backup.id.clone(), opened));
+                let is_better = |(kept, other): &(Backup, Opened)| {
+                    (facts.revision, backup.at) > (other.facts.revision, kept.at)
+                };
+                if self.kept.as_ref().is_none_or(is_better) {
+                    self.kept = Some((backup.clone(), opened));
+                }
                 Verdict::Good(facts)
             }
             Err(OpenError::Data(ReadError::Damaged(reason))) => Verdict::Damaged(shown(&reason)),
@@ -152,8 +155,7 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Aws(error)) if error.is_transient => return Err(error),
             Err(OpenError::Aws(error)) => Verdict::Unreadable(error.to_string()),
         };
-        tracing::info!(backup = %backup.id, is_good = self.last_read.is_some(), "backup read");
-        self.read_now.insert(backup.id.clone());
+        tracing::info!(backup = %backup.id, is_good = matches!(verdict, Verdict::Good(_)), "backup read");
         self.remember(&backup.id, verdict).await
     }
 
@@ -177,7 +179,7 @@ impl<'a> Catalog<'a> {
 
     /// Remembers a verdict, and forgets those of backups that no longer exist.
     async fn remember(&mut self, read: &BackupId, verdict: Verdict) -> Result<(), AwsError> {
-        let Backups { all, known } = &mut self.backups;
+        let Backups { all, known, .. } = &mut self.backups;
         let listed: BTreeSet<&BackupId> = all.iter().map(|backup| &backup.id).collect();
         let is_listing_complete = self.state_store.failure.is_none();
         // What can't be read now may be readable later. If it was good before, it must not be chosen again.

@@ -1,13 +1,15 @@
 //! Chooses the backup that an event asks for. The rules are in [`etcd_backup_core::backup`]; this reads what they ask for.
 
 use etcd_backup_aws::ec2;
-use etcd_backup_core::backup::{Backup, Doubt, Next, Verdict};
+use etcd_backup_core::backup::{Backup, Doubt, Facts, Next, Verdict};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::event::Event;
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::problem::{NoBackup, Problem};
 use etcd_backup_core::tags::{CLUSTER, RESTORE, cluster_of};
+use etcd_backup_core::text::Limited;
 use etcd_backup_core::warning::{Doubtful, Warning};
+use jiff::Timestamp;
 
 use crate::catalog::Catalog;
 use crate::read::Opened;
@@ -30,22 +32,24 @@ pub struct Choice {
 /// If there is no good backup, or if it is doubtful and the event doesn't ask for it.
 pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
     let mut choice = newest(catalog, event).await?;
+    let doubts = doubts(catalog, event, &choice.backup).await?;
+    choice.warnings.splice(..0, doubts);
     choice
         .warnings
-        .splice(..0, doubts(catalog, event, &choice.backup).await?);
+        .extend(other_encryption_keys(catalog, &choice.opened.facts).await?);
     Ok(choice)
 }
 
 /// Like [`choose`], but doesn't ask whether etcd had lost its data before that backup.
 pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
     let named = named(catalog, event).await?;
-    let is_allowed = |backup: &Backup, _: Option<&str>| match event.backup {
+    let is_allowed = |backup: &Backup, _: Option<&Facts>| match event.backup {
         Some(_) => named.contains(&backup.id),
-        None => event.at.is_none_or(|at| backup.at <= at),
+        None => is_from_before(backup, event.at),
     };
     loop {
         let allowed = catalog.read_newest(is_allowed).await?;
-        let Next::Take(backup, _) = allowed.newest() else {
+        let Next::Take(backup, facts) = allowed.newest() else {
             return Err(match &allowed.all[..] {
                 [
                     Backup {
@@ -65,11 +69,24 @@ pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
                 })),
             });
         };
-        // If it can't be read any more, the next round takes another one.
-        let Some(opened) = catalog.open(backup).await? else {
+        // If it isn't what was remembered, the next round may take another one.
+        let Some(opened) = catalog
+            .open(backup)
+            .await?
+            .filter(|opened| opened.facts == *facts)
+        else {
             continue;
         };
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(facts.fault.map(Warning::Faulty));
+        let ignored = catalog
+            .backups
+            .all
+            .iter()
+            .filter(|other| !is_from_before(other, None));
+        let ignored: Limited<_, _> = ignored.map(|other| other.id.clone()).collect();
+        if !ignored.is_empty() && event.wants_newest() {
+            warnings.push(Warning::FromFuture(ignored));
+        }
         let passed_over = allowed.unusable(Some(backup));
         if !passed_over.is_empty() {
             warnings.push(Warning::PassedOver(backup.at, passed_over));
@@ -83,6 +100,30 @@ pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
     }
 }
 
+/// Whether a backup was taken at this time or before. One whose time is in the future never counts.
+pub fn is_from_before(backup: &Backup, at: Option<Timestamp>) -> bool {
+    at.is_none_or(|at| backup.at <= at) && !backup.is_from_future(Timestamp::now())
+}
+
+/// A warning if objects are encrypted with a key that the newest backup doesn't use, because it may be gone.
+async fn other_encryption_keys(
+    catalog: &mut Catalog<'_>,
+    chosen: &Facts,
+) -> Result<Option<Warning>, Problem> {
+    if chosen.encryption_keys.is_empty() {
+        return Ok(None);
+    }
+    let all = catalog
+        .read_newest(|backup, _| is_from_before(backup, None))
+        .await?;
+    let Next::Take(_, newest) = all.newest() else {
+        return Ok(None);
+    };
+    let mut names = chosen.encryption_keys.clone();
+    names.retain(|name| !newest.encryption_keys.contains(name));
+    Ok((!names.is_empty()).then_some(Warning::OtherEncryptionKeys(names)))
+}
+
 /// Finds out whether etcd had lost its data before a backup. That is a problem, unless the event asks for a certain backup.
 async fn doubts(
     catalog: &mut Catalog<'_>,
@@ -92,6 +133,7 @@ async fn doubts(
     let doubtful = |earlier| Doubtful {
         backup: backup.clone(),
         earlier,
+        is_rival: false,
     };
     if event.backup.is_some() {
         let is_doubtful = catalog.backups.is_doubtful(backup);
@@ -102,7 +144,15 @@ async fn doubts(
     let doubtful = loop {
         match catalog.backups.doubt(backup) {
             Doubt::Unknown(older) => drop(catalog.facts(&older.clone()).await?),
-            Doubt::No => break None,
+            Doubt::No => {
+                let allowed = catalog
+                    .backups
+                    .filter(|other| is_from_before(other, event.at));
+                break allowed.rival(backup).map(|rival| Doubtful {
+                    is_rival: true,
+                    ..doubtful(Some(rival.clone()))
+                });
+            }
             Doubt::Yes(None) => break Some(doubtful(None)),
             Doubt::Yes(Some(last)) => {
                 break Some(doubtful(Some(
@@ -135,9 +185,9 @@ async fn newest_of_same_cluster(
     last: Backup,
     catalog: &mut Catalog<'_>,
 ) -> Result<Backup, Problem> {
-    let own = catalog.backups.kubernetes_id(&last).map(str::to_owned);
-    let is_same = |backup: &Backup, id: Option<&str>| {
-        backup.at <= last.at && (id.is_none() || id == own.as_deref())
+    let own = catalog.backups.facts(&last).cloned().unwrap_or_default();
+    let is_same = |backup: &Backup, facts: Option<&Facts>| {
+        backup.at <= last.at && facts.is_none_or(|facts| !facts.is_other_cluster(&own))
     };
     match catalog.read_newest(is_same).await?.newest() {
         Next::Take(backup, _) => Ok(backup.clone()),

@@ -6,14 +6,15 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use etcd_backup_aws::{Aws, s3};
-use etcd_backup_core::backup::Facts;
+use etcd_backup_core::backup::{CLOCK_SKEW_MAX, Facts, Fault};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::folder::{BACKUP, Folder};
 use etcd_backup_core::ids::{SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::version;
 use etcd_backup_kubernetes::contents::Contents;
+use etcd_backup_kubernetes::object::{Unreadable, check};
 use etcd_data::ReadError;
-use etcd_data::database::{Database, FILE_BYTES_MAX, begins_like_database};
+use etcd_data::database::{Database, FILE_BYTES_MAX, Summary, begins_like_database};
 use etcd_data::volume::{VolumeInfo, copy_database};
 use flate2::read::GzDecoder;
 use jiff::Timestamp;
@@ -81,7 +82,7 @@ pub async fn kops_backup(
 ) -> Result<Opened, OpenError> {
     let info = VolumeInfo {
         etcd_version: etcd_version(aws, folder, &format!("{name}{BACKUP}")).await?,
-        is_full: false,
+        ..VolumeInfo::default()
     };
     let file = s3::download(aws, &folder.location, &format!("{name}/etcd.backup.gz")).await?;
     Ok(in_thread(move || examine(unpack_kops_backup(file)?, info, at)).await?)
@@ -177,31 +178,59 @@ fn not_a_database() -> ReadError {
 fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadError> {
     let (size_bytes, sha256) = (file.metadata()?.len(), sha256(&file)?);
     let database = Database::open(file)?;
-    let (summary, contents) = (database.summary()?, Contents::read(&database)?);
+    let (summary, mut broken) = (database.summary()?, 0);
+    let contents = Contents::read(&database, at + CLOCK_SKEW_MAX, |_, stored| {
+        broken += usize::from(check(stored) == Err(Unreadable::Broken));
+    })?;
+    if !contents.has_kubernetes {
+        let message = "Kubernetes isn't in the database: it has no namespace kube-system.";
+        return Err(ReadError::Damaged(message.to_owned()));
+    }
     let objects = Objects::new(&contents);
     let short_name = |name: &String| name.strip_prefix("etcd-").unwrap_or(name).to_owned();
     let members = summary.members.iter().map(short_name);
-    let facts = Facts {
-        data_at: contents.renewed_at.unwrap_or(at).min(at),
+    let mut facts = Facts {
+        data_at: contents.written_at.unwrap_or(at),
+        has_leases: contents.has_leases,
+        keys: contents.keys,
+        fault: alarm(&summary, &info).or((broken > 0).then_some(Fault::BrokenObjects(broken))),
+        encryption_keys: contents
+            .encryption_keys
+            .into_iter()
+            .filter(|name| is_valid_name(name))
+            .collect(),
+        member_ids: summary.member_ids.clone(),
         revision: summary.revision,
         kubernetes_id: contents.kubernetes_id,
         kubernetes_version: objects.kubernetes_version.clone(),
         namespaces: contents.namespaces,
         pods: contents.pods,
-        members: members
-            .filter(|name| is_valid_name(name))
-            .take(15)
-            .collect(),
+        members: members.filter(|name| is_valid_name(name)).collect(),
         etcd_version: info.etcd_version.as_deref().and_then(version),
         size_bytes,
         is_volume_full: info.is_full,
         sha256,
     };
+    // Data that this project has restored is no older than its restore.
+    facts.data_at = facts
+        .data_at
+        .max(facts.restored_at().unwrap_or_default())
+        .min(at);
     Ok(Opened {
         facts,
         objects,
         database,
     })
+}
+
+/// The alarm `CORRUPT` is in the copies of all members, but only the one that it names is wrong.
+fn alarm(summary: &Summary, info: &VolumeInfo) -> Option<Fault> {
+    match info.member_id {
+        _ if summary.corrupt_ids.is_empty() => None,
+        Some(own) if summary.corrupt_ids.contains(&own) => Some(Fault::Corrupt),
+        Some(_) if !summary.corrupt_ids.contains(&0) => None,
+        _ => Some(Fault::MaybeCorrupt),
+    }
 }
 
 /// The SHA-256 of a whole file, in hexadecimal digits.

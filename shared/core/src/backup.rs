@@ -3,19 +3,23 @@
 //! Everything that Kubernetes stores is in the etcd cluster `main`. A backup is one copy of its database: a snapshot of a
 //! member's volume, or one of the backups that kops makes itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod choice;
+
 use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
+pub use self::choice::{Backups, Doubt, Next, TAKEN_TOGETHER};
 use crate::cluster::{Cluster, Snapshot, SnapshotState};
 use crate::folder::Folder;
 use crate::ids::{BackupId, VolumeId};
-use crate::text::{Limited, shown};
+use crate::tags::Membership;
+use crate::text::{Limited, count, shown};
 
-/// A backup is compared with those from this time before it.
-const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Clocks that work differ by less than this.
+pub const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(15);
 /// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 
@@ -28,6 +32,8 @@ pub struct Backup {
     pub at: Timestamp,
     /// Where it is.
     pub source: Source,
+    /// The member that the tags of a snapshot name, for example `a`.
+    pub member: Option<SmolStr>,
     /// Whether EC2 is still writing it.
     pub is_pending: bool,
 }
@@ -39,13 +45,14 @@ impl Backup {
             id: BackupId::Snapshot(snapshot.id.clone()),
             at: snapshot.started,
             source: Source::Volume(snapshot.volume_id.clone()),
+            member: Membership::of(&snapshot.tags).and_then(|found| Some(found.ok()?.key.member)),
             is_pending: snapshot.state == SnapshotState::Pending,
         }
     }
 
     /// Whether its time is later than now, by more than clocks usually differ.
     pub fn is_from_future(&self, now: Timestamp) -> bool {
-        self.at > now + SignedDuration::from_mins(15)
+        self.at > now + CLOCK_SKEW_MAX
     }
 
     /// The backups of a cluster. Copies of snapshots aren't among them, because nobody knows how old their data is.
@@ -96,10 +103,18 @@ pub enum Verdict {
 /// What is in a good backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// When something was last written to the data. If that is unknown, it is the time of the backup.
+    /// The newest time that the API server has written into the data. If there is none, it is the time of the backup.
     pub data_at: Timestamp,
+    /// Whether `data_at` is from Leases, which change every few seconds. Otherwise the data may be newer or older.
+    pub has_leases: bool,
     /// etcd's revision.
     pub revision: u64,
+    /// The number of keys.
+    pub keys: usize,
+    /// What is wrong with this copy of the data, although it can be restored.
+    pub fault: Option<Fault>,
+    /// The names of the keys that objects are encrypted with.
+    pub encryption_keys: Vec<String>,
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
     pub kubernetes_id: Option<String>,
     /// The version of the masters' kubelets, for example `1.34.3`.
@@ -110,6 +125,8 @@ pub struct Facts {
     pub pods: usize,
     /// The names of etcd's members, for example `a`.
     pub members: Vec<String>,
+    /// The ids of etcd's members. An etcd that is restored or created anew has other ones.
+    pub member_ids: Vec<u64>,
     /// The version of etcd that ran.
     pub etcd_version: Option<String>,
     /// The size of the database.
@@ -118,6 +135,33 @@ pub struct Facts {
     pub is_volume_full: bool,
     /// The SHA-256 of the database, in hexadecimal digits.
     pub sha256: String,
+}
+
+/// Why a copy of the data is faulty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// etcd has raised the alarm `CORRUPT` for its member.
+    Corrupt,
+    /// etcd has raised that alarm, and it is unknown which member the copy is from.
+    MaybeCorrupt,
+    /// No API server can decode this many objects.
+    BrokenObjects(usize),
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Corrupt => f.write_str("etcd has raised the alarm CORRUPT for this member"),
+            Self::MaybeCorrupt => f.write_str(
+                "etcd has raised the alarm CORRUPT, perhaps for the member that it is from",
+            ),
+            Self::BrokenObjects(number) => write!(
+                f,
+                "it has {} that no API server can read",
+                count(*number, "damaged object")
+            ),
+        }
+    }
 }
 
 impl Facts {
@@ -140,13 +184,37 @@ impl Facts {
         )
     }
 
-    /// Whether this project has restored the etcd that the backup is from.
-    pub fn is_restored(&self) -> bool {
-        self.revision >= RESTORED_REVISION_MIN
+    /// When this project has restored the etcd that the backup is from, if it has.
+    pub fn restored_at(&self) -> Option<Timestamp> {
+        let time = Timestamp::from_microsecond(self.revision.try_into().ok()?).ok()?;
+        Timestamp::from_second(time.as_second())
+            .ok()
+            .filter(|_| self.revision >= RESTORED_REVISION_MIN)
+    }
+
+    /// Whether both are copies of the same etcd, so that their revisions can be compared.
+    pub fn is_same_etcd(&self, other: &Self) -> bool {
+        self.member_ids
+            .iter()
+            .any(|id| other.member_ids.contains(id))
+    }
+
+    /// Whether this belongs to another Kubernetes cluster than an earlier backup.
+    ///
+    /// If `kube-system` is encrypted, this can only notice an etcd that has begun anew.
+    pub fn is_other_cluster(&self, earlier: &Self) -> bool {
+        match (&self.kubernetes_id, &earlier.kubernetes_id) {
+            (Some(own), Some(other)) => own != other,
+            _ => {
+                !self.is_same_etcd(earlier)
+                    && self.revision < earlier.revision
+                    && self.keys * 2 < earlier.keys
+            }
+        }
     }
 }
 
-/// Backups that can't be used, each with what was found in it. That is `None` if EC2 is still writing it.
+/// Backups that can't or shouldn't be used, each with what was found in it. That is `None` if EC2 is still writing it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unusable(Limited<(Backup, Option<Verdict>), 3>);
 
@@ -166,309 +234,11 @@ impl fmt::Display for Unusable {
                     Some(Verdict::Damaged(reason) | Verdict::Unreadable(reason)) => {
                         format!("{id} of {at}: {}", shown(reason))
                     }
+                    Some(Verdict::Good(Facts {
+                        fault: Some(fault), ..
+                    })) => format!("{id} of {at}: It is faulty, because {fault}."),
                     _ => format!("{id} of {at}: EC2 is still writing it."),
                 }),
         )
-    }
-}
-
-/// The backups of a cluster.
-#[derive(Clone, Debug, Default)]
-pub struct Backups {
-    /// All of them, newest first.
-    pub all: Vec<Backup>,
-    /// Those that somebody has read.
-    pub known: BTreeMap<BackupId, Verdict>,
-}
-
-/// What to do next to choose a backup.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Next<'a> {
-    /// Read this one, and then choose again.
-    Read(&'a Backup),
-    /// This one has the newest data.
-    Take(&'a Backup, &'a Facts),
-    /// There is no good one.
-    Nothing,
-}
-
-/// Whether a backup belongs to the same Kubernetes cluster as those before it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Doubt<'a> {
-    /// Read this one first.
-    Unknown(&'a Backup),
-    /// It does, or there is nothing to compare it with.
-    No,
-    /// It doesn't. This is the last good backup of the earlier cluster.
-    Yes(Option<&'a Backup>),
-}
-
-impl Backups {
-    /// Adds backups, and puts them in the right order.
-    pub fn add(&mut self, backups: Vec<Backup>) {
-        self.all.extend(backups);
-        self.all.sort_by(|a, b| (b.at, &b.id).cmp(&(a.at, &a.id)));
-    }
-
-    /// Those that meet a condition.
-    pub fn filter(&self, condition: impl Fn(&Backup) -> bool) -> Self {
-        let mut backups = self.clone();
-        backups.all.retain(condition);
-        backups
-    }
-
-    /// What is in a backup, if it is known to be good.
-    pub fn facts(&self, backup: &Backup) -> Option<&Facts> {
-        match self.known.get(&backup.id)? {
-            Verdict::Good(facts) => Some(facts),
-            _ => None,
-        }
-    }
-
-    /// Whether an attempt to read a backup has failed.
-    pub fn has_unreadable(&self) -> bool {
-        let mut verdicts = self.known.values();
-        verdicts.any(|verdict| matches!(verdict, Verdict::Unreadable(_)))
-    }
-
-    /// Finds the good backup with the newest data.
-    ///
-    /// The time of a backup doesn't tell how old its data is: a member that was cut off on Monday has Monday's data in
-    /// today's snapshot. So the newest good backup of each source is a candidate. It isn't read if its data can't be newer.
-    pub fn newest(&self) -> Next<'_> {
-        let mut seen = BTreeSet::new();
-        let mut best: Option<(&Backup, &Facts)> = None;
-        for backup in &self.all {
-            if best.is_some_and(|(_, best)| best.data_at >= backup.at) {
-                break;
-            }
-            if seen.contains(&backup.source) {
-                continue;
-            }
-            match self.known.get(&backup.id) {
-                Some(Verdict::Good(facts)) => {
-                    seen.insert(&backup.source);
-                    let is_newer = |(_, best): &(&Backup, &Facts)| {
-                        (facts.data_at, facts.revision) > (best.data_at, best.revision)
-                    };
-                    if best.as_ref().is_none_or(is_newer) {
-                        best = Some((backup, facts));
-                    }
-                }
-                Some(_) => {}
-                None if !backup.is_pending => return Next::Read(backup),
-                None => {}
-            }
-        }
-        best.map_or(Next::Nothing, |(backup, facts)| Next::Take(backup, facts))
-    }
-
-    /// Finds out whether another Kubernetes cluster was there before this backup.
-    ///
-    /// This is the case after etcd lost its data and began anew, or after the cluster was deleted and created again with the
-    /// same name. If the oldest backup of the week shows another cluster, each further one that is read halves the time in
-    /// which the loss happened.
-    pub fn doubt(&self, backup: &Backup) -> Doubt<'_> {
-        let Some(own) = self.unaccepted_id(backup) else {
-            return Doubt::No;
-        };
-        // If a backup was read and its cluster is still unknown, it doesn't help.
-        let helps = |older: &&Backup| {
-            let is_unread = !older.is_pending && !self.known.contains_key(&older.id);
-            older.at < backup.at && (is_unread || self.kubernetes_id(older).is_some())
-        };
-        let older: Vec<&Backup> = self.all.iter().filter(helps).collect();
-        let is_near = |older: &&&Backup| backup.at.duration_since(older.at) <= COMPARED_WITHIN;
-        if let Some(oldest) = older.iter().take_while(is_near).last()
-            && self.kubernetes_id(oldest).is_none()
-        {
-            return Doubt::Unknown(oldest);
-        }
-        if !self.is_doubtful(backup) {
-            return Doubt::No;
-        }
-        let is_earlier = |older: &&Backup| {
-            let id = self.kubernetes_id(older);
-            id.is_some_and(|id| id != own) && !self.is_doubtful(older)
-        };
-        let earlier = older.iter().position(is_earlier).unwrap_or(older.len());
-        let unread = older[..earlier].iter().rev();
-        let unread = unread.take_while(|older| self.kubernetes_id(older).is_none());
-        let unread: Vec<_> = unread.collect();
-        match unread.get(unread.len() / 2) {
-            Some(middle) => Doubt::Unknown(middle),
-            None => Doubt::Yes(older.get(earlier).copied()),
-        }
-    }
-
-    /// Whether a good backup of the 7 days before belongs to another Kubernetes cluster, and none older than that one
-    /// belongs to its own. After a restore, this isn't the case.
-    pub fn is_doubtful(&self, backup: &Backup) -> bool {
-        let Some(own) = self.unaccepted_id(backup) else {
-            return false;
-        };
-        let older = self.all.iter().filter(|older| older.at < backup.at);
-        let ids = older.filter_map(|older| Some((older.at, self.kubernetes_id(older)?)));
-        let ids: Vec<_> = ids.collect();
-        let last_own = ids.iter().rposition(|(_, id)| *id == own);
-        let after_last_own = last_own.map_or(0, |last| last + 1);
-        ids[after_last_own..]
-            .first()
-            .is_some_and(|(at, _)| backup.at.duration_since(*at) <= COMPARED_WITHIN)
-    }
-
-    /// The Kubernetes cluster that a backup belongs to, if it is known.
-    pub fn kubernetes_id(&self, backup: &Backup) -> Option<&str> {
-        self.facts(backup)?.kubernetes_id.as_deref()
-    }
-
-    /// Somebody who has restored a Kubernetes cluster wants it, so its later backups aren't doubtful.
-    fn unaccepted_id(&self, backup: &Backup) -> Option<&str> {
-        let facts = self.facts(backup).filter(|facts| !facts.is_restored());
-        facts?.kubernetes_id.as_deref()
-    }
-
-    /// The unusable backups that are newer than `than`.
-    pub fn unusable(&self, than: Option<&Backup>) -> Unusable {
-        let newer = self.all.iter();
-        let newer = newer.take_while(|backup| than.is_none_or(|than| backup.id != than.id));
-        let unusable = newer.filter_map(|backup| match self.known.get(&backup.id) {
-            Some(Verdict::Good(_)) => None,
-            None if !backup.is_pending => None,
-            verdict => Some((backup.clone(), verdict.cloned())),
-        });
-        Unusable(unusable.collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use jiff::ToSpan;
-
-    use super::*;
-
-    const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
-
-    /// Daily backups, newest first, of several sources that are separated by spaces.
-    ///
-    /// `A` and `B` are good and belong to the Kubernetes cluster with this id. `a` is the same with data that is 10 days
-    /// old. `x` is damaged, `!` can't be read, `?` was never read, `p` is pending, and `-` doesn't exist.
-    fn backups(sources: &str) -> Backups {
-        let (mut all, mut known) = (Vec::new(), BTreeMap::new());
-        for (source, backups) in (0_i64..).zip(sources.split(' ')) {
-            for (day, backup) in (0_i64..).zip(backups.chars()) {
-                let id = BackupId::Snapshot(format!("{source}-{day}").into());
-                let at = NOW - (24 * day).hours() - source.minutes();
-                let facts = |age: i64| {
-                    let id = backup.to_ascii_uppercase().to_string();
-                    Verdict::Good(Facts {
-                        data_at: at - (24 * age).hours() - 5.seconds(),
-                        kubernetes_id: Some(id),
-                        ..Facts::default()
-                    })
-                };
-                let verdict = match backup {
-                    '-' => continue,
-                    '?' | 'p' => None,
-                    'x' => Some(Verdict::Damaged("a reason".to_owned())),
-                    '!' => Some(Verdict::Unreadable("a reason".to_owned())),
-                    'a' => Some(facts(10)),
-                    _ => Some(facts(0)),
-                };
-                known.extend(verdict.map(|verdict| (id.clone(), verdict)));
-                let source = Source::Volume(source.to_string().into());
-                let is_pending = backup == 'p';
-                all.push(Backup {
-                    id,
-                    at,
-                    source,
-                    is_pending,
-                });
-            }
-        }
-        let mut backups = Backups {
-            known,
-            ..Backups::default()
-        };
-        backups.add(all);
-        backups
-    }
-
-    #[test]
-    fn the_good_backup_with_the_newest_data_is_chosen() {
-        for (sources, expected) in [
-            ("AAA", "take 0-0"),
-            ("?AA", "read 0-0"),
-            // The next older one of the same source is a candidate.
-            ("xAA", "take 0-1"),
-            ("xx!A", "take 0-3"),
-            ("!?A", "read 0-1"),
-            // A member was cut off. The others were lost two days ago.
-            ("aaa --A", "take 1-2"),
-            ("aaa --?", "read 1-2"),
-            ("aaa", "take 0-0"),
-            // These can't have newer data.
-            ("A ?? ??", "take 0-0"),
-            // Nobody waits for a snapshot that EC2 is still writing.
-            ("pA", "take 0-1"),
-            ("ppA", "take 0-2"),
-            ("-pA", "take 0-2"),
-            ("xx", "nothing"),
-            ("-", "nothing"),
-        ] {
-            let backups = backups(sources);
-            let next = match backups.newest() {
-                Next::Read(backup) => format!("read {}", backup.id),
-                Next::Take(backup, _) => format!("take {}", backup.id),
-                Next::Nothing => "nothing".to_owned(),
-            };
-            assert_eq!(next, expected, "{sources}");
-        }
-    }
-
-    #[test]
-    fn a_backup_of_another_kubernetes_cluster_is_doubtful() {
-        for (sources, expected) in [
-            ("AAAA", "no"),
-            ("A", "no"),
-            ("A??A", "no"),
-            ("A???", "read 0-3"),
-            ("A??x", "read 0-2"),
-            ("BAAA", "yes, 0-1"),
-            ("BBxA", "yes, 0-3"),
-            // Half of the unread ones are left each time.
-            ("B?????A", "read 0-3"),
-            ("B??B??A", "read 0-4"),
-            ("B??B?AA", "read 0-4"),
-            ("B??BAAA", "yes, 0-4"),
-            // Somebody has restored the cluster since.
-            ("ABBA", "no"),
-            // The loss was over a week ago.
-            ("BBBBBBBBBA", "no"),
-            ("BBBBBBBBA", "no"),
-            ("BBBBBBBA", "yes, 0-7"),
-            // Before the loss, kops has made a backup as well.
-            ("BB --A", "yes, 1-2"),
-        ] {
-            let backups = backups(sources);
-            let doubt = match backups.doubt(&backups.all[0]) {
-                Doubt::Unknown(backup) => format!("read {}", backup.id),
-                Doubt::No => "no".to_owned(),
-                Doubt::Yes(earlier) => format!("yes, {}", earlier.unwrap().id),
-            };
-            assert_eq!(doubt, expected, "{sources}");
-        }
-    }
-
-    #[test]
-    fn unusable_backups_are_listed_with_the_reason() {
-        let backups = backups("xx!xxA");
-        insta::assert_snapshot!(backups.unusable(Some(&backups.all[5])), @r"
-        0-0 of 2026-11-22T07:30:00Z: a reason
-        0-1 of 2026-11-21T07:30:00Z: a reason
-        0-2 of 2026-11-20T07:30:00Z: a reason
-        and 2 more
-        ");
-        assert!(backups.unusable(Some(&backups.all[0])).is_empty());
     }
 }

@@ -223,6 +223,16 @@ impl<'a> Cluster<'a> {
         self.snapshots.values().map(|snapshots| snapshots[0])
     }
 
+    /// When the volumes of `main` were created, if all of them were created from snapshots.
+    pub fn restored_at(&self) -> Option<Timestamp> {
+        let of_main = self.volumes.iter().filter(|(key, _)| key.is_main());
+        let volumes = of_main.flat_map(|(_, volumes)| volumes);
+        // `None` is the smallest value.
+        volumes
+            .map(|volume| volume.is_from_snapshot.then_some(volume.created))
+            .min()?
+    }
+
     /// Adds the members of etcd clusters without volumes, from the tags of their newest snapshot.
     fn add_members_without_volumes(&mut self) {
         let mut latest: Vec<&Snapshot> = self.latest_snapshots().collect();

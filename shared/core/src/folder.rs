@@ -94,6 +94,7 @@ impl Folder {
                 at: time_of_kops_backup(name)?,
                 id: BackupId::Kops(name.into()),
                 source: Source::StateStore,
+                member: None,
                 is_pending: false,
             })
         })

@@ -7,15 +7,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::backup::{Backup, Unusable};
+use crate::backup::{Backup, Fault, Unusable};
 use crate::command::{Command, Commands};
 use crate::error::AwsError;
-use crate::event::Event;
+use crate::event::{Action, Event};
 use crate::folder::FolderProblem;
-use crate::ids::{EtcdClusterName, MemberKey, RestoreId, VolumeId};
+use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::step::Leftovers;
 use crate::tags::cluster_tag_specification;
-use crate::text::{list, shown};
+use crate::text::{Limited, list, shown};
 
 /// Something that people should know. [`Warning::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +25,9 @@ pub enum Warning {
     Doubtful(Doubtful),
     PassedOver(Timestamp, Unusable),
     OlderUnreadable(Unusable),
+    Faulty(Fault),
+    FromFuture(Limited<BackupId, 3>),
+    OtherEncryptionKeys(Vec<String>),
     BeforeUpgrade {
         kubernetes: Option<Upgrade>,
         etcd: Option<Upgrade>,
@@ -61,6 +64,8 @@ pub struct Doubtful {
     pub backup: Backup,
     /// The backup with the newest data of the earlier cluster, if one is known.
     pub earlier: Option<Backup>,
+    /// Whether that cluster is still there, too: the members don't agree.
+    pub is_rival: bool,
 }
 
 /// A version that has changed since the backup.
@@ -75,6 +80,15 @@ pub struct Upgrade {
 impl Doubtful {
     /// Says what has probably happened, and how to restore the earlier cluster.
     pub fn text(&self, event: &Event, commands: &Commands) -> String {
+        if let Some(other) = self.earlier.as_ref().filter(|_| self.is_rival) {
+            return format!(
+                "The backups {} and {} belong to different Kubernetes clusters. A member may have begun anew, or somebody has \
+                 given a stranger's volume the tags of a member. To plan a restore of the second one:\n{}",
+                self.backup.id,
+                other.id,
+                commands.send(&event.with_backup(&other.id))
+            );
+        }
         let instead = self.earlier.as_ref().map(|Backup { at, id, .. }| {
             let command = commands.send(&event.with_backup(id));
             format!(" To restore the last backup of the earlier cluster, from {at}:\n{command}")
@@ -100,6 +114,22 @@ impl Warning {
             Self::PassedOver(at, unusable) => format!("The backup of {at} is used, because newer ones can't be:\n{unusable}"),
             Self::OlderUnreadable(unusable) => format!(
                 "Check the contents. etcd may have lost its data before this backup, and older ones can't be read:\n{unusable}"
+            ),
+            Self::Faulty(fault) => format!(
+                "The backup is faulty, because {fault}. The API server may fail to list objects after the restore. To choose \
+                 another backup:\n{}",
+                commands.send(&Event::new(Action::List, cluster))
+            ),
+            Self::FromFuture(ids) => format!(
+                "These backups are ignored, because their time is in the future. Check the clocks of the masters:\n{}",
+                ids.lines(BackupId::to_string)
+            ),
+            Self::OtherEncryptionKeys(names) => format!(
+                "The backup has Secrets or other objects that are encrypted with the key {}, which the newest backup doesn't \
+                 use. If the API server no longer has that key, it never gets ready. Before you restore, add the key to its \
+                 configuration:\n{}",
+                list(names),
+                Command::new("kops create secret encryptionconfig").option("--name", cluster).words("-f config.yaml --force")
             ),
             Self::BeforeUpgrade { kubernetes, etcd } => {
                 let versions = [("Kubernetes", kubernetes), ("etcd", etcd)].into_iter();

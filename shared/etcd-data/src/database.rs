@@ -8,18 +8,22 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use prost::Message;
 use serde_json::Value;
 
 use crate::ReadError;
 use crate::bbolt::{self, Bucket, Element, Writer};
 pub use crate::bbolt::{FILE_BYTES_MAX, begins_like_database};
 use crate::bytes::be64;
+use crate::messages::{AlarmMember, CORRUPT};
 use crate::protobuf::{Fields, Malformed};
 
 /// The memory that the list of live keys may take. That is enough for some 3 million keys.
 const KEYS_BYTES_MAX: usize = 512 << 20;
 /// What a key takes in that list, without its name.
 const BYTES_PER_KEY: usize = 110;
+/// etcd recommends at most 7 members.
+const MEMBERS_MAX: usize = 15;
 
 /// A database file of etcd, open for reading.
 #[derive(Debug)]
@@ -32,6 +36,10 @@ pub struct Summary {
     pub revision: u64,
     /// The names of etcd's members, such as `etcd-a`.
     pub members: Vec<String>,
+    /// The ids of etcd's members.
+    pub member_ids: Vec<u64>,
+    /// The members for which etcd has raised the alarm `CORRUPT`. It names 0 if it can't tell which one is wrong.
+    pub corrupt_ids: Vec<u64>,
     /// The minor version that all members had, such as `3.5`.
     pub etcd_version: Option<String>,
 }
@@ -89,20 +97,42 @@ impl Database {
         self.0.for_each("lease", &mut |lease| {
             decode_lease(lease.value).map_err(|_| damaged("a lease"))
         })?;
-        let mut etcd_version = None;
+        let mut summary = Summary {
+            revision: self.revision()?,
+            ..Summary::default()
+        };
         self.0.for_each("cluster", &mut |element| {
             if let (b"clusterVersion", [major @ b'0'..=b'9', b'.', minor @ b'0'..=b'9', b'.', ..]) =
                 (element.key, element.value)
             {
-                etcd_version = Some(format!("{}.{}", *major as char, *minor as char));
+                summary.etcd_version = Some(format!("{}.{}", *major as char, *minor as char));
             }
             Ok(())
         })?;
-        Ok(Summary {
-            etcd_version,
-            revision: self.revision()?,
-            members: self.members()?,
-        })
+        self.0
+            .for_each("members", &mut |&Element { key, value, .. }| {
+                if summary.member_ids.len() < MEMBERS_MAX {
+                    summary.member_ids.extend(
+                        str::from_utf8(key)
+                            .ok()
+                            .and_then(|id| u64::from_str_radix(id, 16).ok()),
+                    );
+                    let member: Value = serde_json::from_slice(value).unwrap_or_default();
+                    // It has no name until it has started once.
+                    let name = member["name"].as_str().filter(|name| !name.is_empty());
+                    summary.members.extend(name.map(str::to_owned));
+                }
+                Ok(())
+            })?;
+        summary.members.sort();
+        self.0.for_each("alarm", &mut |element| {
+            let alarm = AlarmMember::decode(element.key).unwrap_or_default();
+            if alarm.alarm == CORRUPT && summary.corrupt_ids.len() < MEMBERS_MAX {
+                summary.corrupt_ids.push(alarm.member_id);
+            }
+            Ok(())
+        })?;
+        Ok(summary)
     }
 
     /// etcd's revision. After a restore by this project, only the bucket `meta` has it.
@@ -120,19 +150,6 @@ impl Database {
             Ok(())
         })?;
         Ok(revision)
-    }
-
-    fn members(&self) -> Result<Vec<String>, ReadError> {
-        let mut members = Vec::new();
-        self.0.for_each("members", &mut |member| {
-            let member: Value = serde_json::from_slice(member.value).unwrap_or_default();
-            // It has no name until it has started once.
-            members.extend(member["name"].as_str().map(str::to_owned));
-            Ok(())
-        })?;
-        members.retain(|name| !name.is_empty());
-        members.sort();
-        Ok(members)
     }
 
     /// Lists the wanted keys that exist.

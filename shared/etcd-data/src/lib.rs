@@ -21,6 +21,8 @@ mod blocks;
 mod bytes;
 mod error;
 mod ext4;
+mod log;
+mod messages;
 #[cfg(test)]
 mod tests;
 

@@ -3,8 +3,6 @@
 //! A volume has etcd-manager's file `/state`, and etcd's data directory with the database and a log that only names the
 //! members. etcd-manager creates everything else.
 
-mod messages;
-
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,12 +12,12 @@ use mkext4::{FsBuilder, InodeCount, Meta, Options, ROOT};
 use prost::Message;
 use serde_json::json;
 
-use self::messages::{
+use crate::blocks::Blocks;
+use crate::messages::{
     ADD_NODE, CONF_CHANGE, ConfChange, ConfState, Entry, EtcdCluster, EtcdNode, EtcdState,
     HardState, Metadata, Record, RecordType, Snapshot, SnapshotFile, SnapshotMetadata,
     SnapshotRecord,
 };
-use crate::blocks::Blocks;
 
 /// The names of the log and of the snapshot at its beginning have the same format.
 const LOG: &str = "0000000000000000-0000000000000000.wal";

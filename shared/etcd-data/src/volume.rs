@@ -7,8 +7,12 @@
 
 use std::io::Write;
 
+use prost::Message;
+
 use crate::ReadError;
 use crate::ext4::{Ext4, Inode, Kind};
+use crate::log::Records;
+use crate::messages::{Metadata, RecordType};
 use crate::protobuf::text;
 
 pub use crate::ext4::ReadVolume;
@@ -25,6 +29,8 @@ pub struct VolumeInfo {
     pub etcd_version: Option<String>,
     /// Whether the volume is full, so that etcd stops at its next write.
     pub is_full: bool,
+    /// The id of the member whose volume it is. `None` if its log can't be read.
+    pub member_id: Option<u64>,
 }
 
 /// Copies the current database to a file.
@@ -39,17 +45,38 @@ pub fn copy_database(
 ) -> Result<VolumeInfo, ReadError> {
     let ext4 = Ext4::open(volume)?;
     let state = State::read(&ext4)?;
-    ext4.copy(&find_database(&ext4, state.as_ref())?, target)?;
+    let (directory, database) = find_database(&ext4, state.as_ref())?;
+    ext4.copy(&database, target)?;
     Ok(VolumeInfo {
         etcd_version: state.map(|state| state.etcd_version),
         is_full: ext4.is_full()?,
+        member_id: member_id(&ext4, &directory),
     })
 }
 
-fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<Inode, ReadError> {
-    let database_in = |directory: &str| -> Result<Option<Inode>, ReadError> {
+/// Each file of the log begins with a checksum, and then says whose log it is.
+fn member_id(ext4: &Ext4, directory: &str) -> Option<u64> {
+    let log = format!("{directory}/member/wal");
+    let names = ext4.names(&ext4.find(&log).ok()??).ok()?;
+    let (name, _) = names
+        .iter()
+        .filter(|(name, _)| name.ends_with(".wal"))
+        .max()?;
+    let mut file = ext4.find(&format!("{log}/{name}")).ok()??;
+    file.size_bytes = file.size_bytes.min(512);
+    let mut start = Vec::new();
+    ext4.copy(&file, &mut start).ok()?;
+    let mut records = Records::new(&start);
+    let metadata = records.find(|record| record.r#type == RecordType::Metadata as i64)?;
+    Some(Metadata::decode(&*metadata.data).ok()?.node_id)
+}
+
+/// Returns the path of the current data directory, and its database.
+fn find_database(ext4: &Ext4, state: Option<&State>) -> Result<(String, Inode), ReadError> {
+    let database_in = |directory: &str| -> Result<Option<(String, Inode)>, ReadError> {
         let found = ext4.find(&format!("{directory}/member/snap/db"))?;
-        Ok(found.filter(|found| found.kind == Kind::File))
+        let file = found.filter(|found| found.kind == Kind::File);
+        Ok(file.map(|file| (directory.to_owned(), file)))
     };
     if let Some(state) = state {
         let directory = format!("/data/{}", state.cluster_token);

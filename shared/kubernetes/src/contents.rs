@@ -1,6 +1,6 @@
 //! What a database says about its cluster: its identity, its size, its nodes and its volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_data::ReadError;
 use etcd_data::database::Database;
@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::key::Key;
 use crate::object::decode;
+use crate::stamps::{Stamps, is_system_lease};
 
 const MASTER_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
@@ -16,21 +17,29 @@ const MASTER_LABELS: [&str; 2] = [
 ];
 /// The longest name that Kubernetes accepts.
 const TEXT_BYTES_MAX: usize = 253;
+const ENCRYPTION_KEYS_MAX: usize = 10;
 
 /// What is in a database. Objects that can't be decoded are only counted.
 ///
 /// Only `kubernetes_id` is validated. Check all other texts before you show them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    has_kube_system: bool,
+    /// Whether it has the namespace `kube-system`. Otherwise no API server has ever used it.
+    pub has_kubernetes: bool,
+    /// The number of keys.
+    pub keys: usize,
+    /// The names of the keys that objects are encrypted with. For KMS, this is the name of the provider.
+    pub encryption_keys: BTreeSet<String>,
     /// The UID of the namespace `kube-system`, which identifies the cluster. `None` if it is encrypted.
     pub kubernetes_id: Option<String>,
     /// The number of namespaces.
     pub namespaces: usize,
     /// The number of pods in all namespaces.
     pub pods: usize,
-    /// When a Lease was last renewed, in whole seconds. Kubelets do this every 10 seconds.
-    pub renewed_at: Option<Timestamp>,
+    /// The newest stamp in a Lease of the system, or else the newest time at which an object was created.
+    pub written_at: Option<Timestamp>,
+    /// Whether `written_at` is from a Lease.
+    pub has_leases: bool,
     /// The version of each master's kubelet, for example `v1.34.3`.
     pub master_versions: Vec<String>,
     /// The provider's ID of each node, by the node's name. For example `aws:///eu-west-2a/i-0a`.
@@ -42,8 +51,46 @@ pub struct Contents {
 }
 
 impl Contents {
+    /// Reads all live keys of a database, and also passes each object to `visit`. Times after `until` are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Database::for_each_live`].
+    pub fn read(
+        database: &Database,
+        until: Timestamp,
+        mut visit: impl FnMut(Key, &[u8]),
+    ) -> Result<Self, ReadError> {
+        let mut contents = Self::default();
+        let possible = |time: Option<Timestamp>| time.filter(|time| *time <= until);
+        let keys = database.live(&|_| true)?;
+        for (key, position) in &keys {
+            let stored = database.value(position)?;
+            if is_system_lease(key) {
+                let stamps = Stamps::of(&stored);
+                contents.written_at = contents.written_at.max(possible(stamps.changed()));
+            }
+            contents.add(key, &stored);
+            if let Some(key) = Key::parse(key) {
+                visit(key, &stored);
+            }
+        }
+        contents.has_leases = contents.written_at.is_some();
+        if !contents.has_leases {
+            for position in keys.values() {
+                let stamps = Stamps::of(&database.value(position)?);
+                contents.written_at = contents.written_at.max(possible(stamps.created));
+            }
+        }
+        Ok(contents)
+    }
+
     /// Takes note of a live key and its value.
-    pub fn add(&mut self, key: &[u8], stored: &[u8]) {
+    fn add(&mut self, key: &[u8], stored: &[u8]) {
+        self.keys += 1;
+        if self.encryption_keys.len() < ENCRYPTION_KEYS_MAX {
+            self.encryption_keys.extend(encryption_key(stored));
+        }
         let Some(key) = Key::parse(key).filter(|key| key.group.is_none()) else {
             return;
         };
@@ -54,12 +101,11 @@ impl Contents {
             ("namespaces", None) => {
                 self.namespaces += 1;
                 if key.name == "kube-system" {
-                    self.has_kube_system = true;
+                    self.has_kubernetes = true;
                     self.kubernetes_id =
                         text(&object(), "/metadata/uid").filter(|uid| is_uuid(uid));
                 }
             }
-            ("leases", _) => self.renewed_at = self.renewed_at.max(renewed_at(&object())),
             ("nodes", None) => {
                 let node = object();
                 if MASTER_LABELS
@@ -87,25 +133,6 @@ impl Contents {
             _ => {}
         }
     }
-
-    /// Adds all live keys of a database.
-    ///
-    /// # Errors
-    ///
-    /// [`ReadError::Damaged`] if an entry can't be decoded, or if Kubernetes isn't in the database.
-    pub fn read(database: &Database) -> Result<Self, ReadError> {
-        let mut contents = Self::default();
-        database.for_each_live(&|_| true, &mut |entry| {
-            contents.add(entry.key, entry.value);
-            Ok(())
-        })?;
-        if contents.has_kube_system {
-            Ok(contents)
-        } else {
-            let message = "Kubernetes isn't in the database: it has no namespace kube-system.";
-            Err(ReadError::Damaged(message.to_owned()))
-        }
-    }
 }
 
 fn text(object: &Value, pointer: &str) -> Option<String> {
@@ -119,9 +146,18 @@ fn is_uuid(text: &str) -> bool {
     text.len() == 36 && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-')
 }
 
-fn renewed_at(lease: &Value) -> Option<Timestamp> {
-    let time: Timestamp = text(lease, "/spec/renewTime")?.parse().ok()?;
-    Timestamp::from_second(time.as_second()).ok()
+/// An encrypted value begins with `k8s:enc:<provider>:<version>:<name>:`.
+fn encryption_key(stored: &[u8]) -> Option<String> {
+    let name = stored
+        .strip_prefix(b"k8s:enc:")?
+        .split(|byte| *byte == b':')
+        .nth(2)?;
+    Some(
+        str::from_utf8(name)
+            .ok()
+            .filter(|name| name.len() <= 64)?
+            .to_owned(),
+    )
 }
 
 #[cfg(test)]
@@ -131,23 +167,48 @@ mod tests {
     use super::*;
     use crate::object::tests::{database, field, protobuf};
 
+    fn read(database: &Database, until: &str) -> Contents {
+        Contents::read(database, until.parse().unwrap(), |_, _| {}).unwrap()
+    }
+
+    const LATER: &str = "2027-01-01T00:00:00Z";
+
     #[test]
     fn a_real_cluster_is_described() {
-        let before = Contents::read(&database("before")).unwrap();
+        let before = read(&database("before"), LATER);
         let id = before.kubernetes_id.as_deref();
         assert_eq!(id, Some("015ae028-2768-44d1-95b6-7eb643566a81"));
         assert_eq!((before.namespaces, before.pods), (5, 10));
-        assert_eq!(before.renewed_at, "2026-12-19T18:30:20Z".parse().ok());
-        assert_eq!(Contents::read(&database("after")).unwrap().namespaces, 4);
+        assert_eq!(before.written_at, "2026-12-19T18:30:20Z".parse().ok());
+        assert_eq!(before.encryption_keys, ["key1".to_owned()].into());
+        assert_eq!(read(&database("after"), LATER).namespaces, 4);
     }
 
     #[test]
-    fn a_database_without_kubernetes_is_damaged() {
+    fn without_leases_the_time_is_that_of_the_last_creation_that_is_not_in_the_future() {
+        let target = tempfile::tempfile().unwrap();
+        write_database(
+            Some(&database("before")),
+            &|key| !is_system_lease(key),
+            1000,
+            &target,
+        )
+        .unwrap();
+        let database = Database::open(target).unwrap();
+        let (all, early) = (
+            read(&database, LATER),
+            read(&database, "2026-12-19T18:30:00Z"),
+        );
+        assert!(!all.has_leases && all.written_at > early.written_at);
+        assert_eq!(early.written_at, "2026-12-19T18:30:00Z".parse().ok());
+    }
+
+    #[test]
+    fn a_database_without_kube_system_has_no_kubernetes() {
         let target = tempfile::tempfile().unwrap();
         let is_wanted = |key: &[u8]| key != b"/registry/namespaces/kube-system";
         write_database(Some(&database("before")), &is_wanted, 1000, &target).unwrap();
-        let error = Contents::read(&Database::open(target).unwrap());
-        assert!(matches!(error, Err(ReadError::Damaged(text)) if text.contains("kube-system")));
+        assert!(!read(&Database::open(target).unwrap(), LATER).has_kubernetes);
     }
 
     #[test]
@@ -182,7 +243,8 @@ mod tests {
             contents.add(format!("/registry/{key}").as_bytes(), &stored);
         }
         let expected = Contents {
-            has_kube_system: true,
+            has_kubernetes: true,
+            keys: 7,
             namespaces: 1,
             pods: 1,
             master_versions: vec!["v1.34.3".into()],

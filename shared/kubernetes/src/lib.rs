@@ -7,4 +7,5 @@ pub mod contents;
 pub mod key;
 pub mod object;
 pub mod selection;
+pub mod stamps;
 pub mod undelete;

@@ -225,7 +225,7 @@ fn the_steps_of_a_restore() {
     Tag -> Retire:[main-a,main-b,main-c]
     Retire -> Wait:Attachment:[main/a,main/b,main/c]
     Attachment -> Wait:Backups:[main]
-    Backup -> Confirm:id:2026-11-22T07:31:00Z-000001,at:2026-11-22T07:31:00Z,source:StateStore,is_pending:false
+    Backup -> Confirm:id:2026-11-22T07:31:00Z-000001,at:2026-11-22T07:31:00Z,source:StateStore,member:None,is_pending:false
     ");
 }
 

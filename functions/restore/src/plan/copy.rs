@@ -54,6 +54,7 @@ pub fn warnings(copies: &Copies, backups: &Backups) -> Vec<Warning> {
         Warning::Doubtful(Doubtful {
             backup,
             earlier: None,
+            is_rival: false,
         })
     });
     not_good.into_iter().chain(doubtful).collect()

@@ -42,12 +42,16 @@ fn live(database: &Database) -> BTreeMap<Vec<u8>, Vec<u8>> {
 
 #[test]
 fn a_database_is_described() {
+    let before = contents(&kubernetes("before")).unwrap();
+    assert_eq!(before.member_ids.len(), 1);
     let expected = Summary {
+        member_ids: before.member_ids.clone(),
+        corrupt_ids: Vec::new(),
         revision: 389,
         members: vec!["main".to_owned()],
         etcd_version: Some("3.5".to_owned()),
     };
-    assert_eq!(contents(&kubernetes("before")).unwrap(), expected);
+    assert_eq!(before, expected);
     let after = contents(&kubernetes("after")).unwrap();
     assert_eq!(after.revision, 516);
 }

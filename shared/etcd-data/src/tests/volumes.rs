@@ -29,8 +29,15 @@ fn a_database_is_found_without_the_state() {
 fn databases_of_new_versions_are_read() {
     for name in ["etcd-3.6.14-b", "etcd-3.7.1-a"] {
         for volume in volumes(OWN, name).values() {
-            let (_, database) = volume.database().unwrap();
+            let (member, database) = volume.database().unwrap();
             let database = Database::open(database).unwrap();
+            assert!(
+                database
+                    .summary()
+                    .unwrap()
+                    .member_ids
+                    .contains(&member.member_id.unwrap())
+            );
             assert!(!database.live(&|_| true).unwrap().is_empty());
             assert!(
                 database

@@ -1,4 +1,4 @@
-//! The protobuf messages on a new member's volume, with only the fields that this crate writes.
+//! The protobuf messages on a member's volume, with only the fields that this crate reads or writes.
 //!
 //! etcd's messages are proto2, and etcd writes their fields also if they are 0. `required` makes prost do the same.
 
@@ -6,7 +6,7 @@ use prost::Message;
 
 /// The file `/state`. Source of this and the next two: etcd-manager, `pkg/apis/etcd/etcdapi.proto`.
 #[derive(Message)]
-pub(super) struct EtcdState {
+pub(crate) struct EtcdState {
     #[prost(message, required, tag = "2")]
     pub cluster: EtcdCluster,
     #[prost(string, tag = "3")]
@@ -14,7 +14,7 @@ pub(super) struct EtcdState {
 }
 
 #[derive(Message)]
-pub(super) struct EtcdCluster {
+pub(crate) struct EtcdCluster {
     #[prost(string, tag = "5")]
     pub cluster_token: String,
     #[prost(message, repeated, tag = "7")]
@@ -22,7 +22,7 @@ pub(super) struct EtcdCluster {
 }
 
 #[derive(Message)]
-pub(super) struct EtcdNode {
+pub(crate) struct EtcdNode {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, repeated, tag = "2")]
@@ -33,7 +33,7 @@ pub(super) struct EtcdNode {
 
 /// A record of the write-ahead log. Source: etcd, `server/storage/wal/walpb/record.proto`.
 #[derive(Message)]
-pub(super) struct Record {
+pub(crate) struct Record {
     /// A [`RecordType`].
     #[prost(int64, required, tag = "1")]
     pub r#type: i64,
@@ -44,7 +44,7 @@ pub(super) struct Record {
 }
 
 /// Source: etcd, `server/storage/wal/wal.go`.
-pub(super) enum RecordType {
+pub(crate) enum RecordType {
     Metadata = 1,
     Entry = 2,
     State = 3,
@@ -54,7 +54,7 @@ pub(super) enum RecordType {
 
 /// The record that names the snapshot before the log. Source: `Snapshot` in `record.proto`.
 #[derive(Message)]
-pub(super) struct SnapshotRecord {
+pub(crate) struct SnapshotRecord {
     #[prost(uint64, required, tag = "1")]
     pub index: u64,
     #[prost(uint64, required, tag = "2")]
@@ -65,7 +65,7 @@ pub(super) struct SnapshotRecord {
 
 /// The record that says whose log it is. Source: etcd, `api/etcdserverpb/etcdserver.proto`.
 #[derive(Message)]
-pub(super) struct Metadata {
+pub(crate) struct Metadata {
     #[prost(uint64, required, tag = "1")]
     pub node_id: u64,
     #[prost(uint64, required, tag = "2")]
@@ -74,7 +74,7 @@ pub(super) struct Metadata {
 
 /// A `.snap` file. Source: `Snapshot` in etcd, `server/etcdserver/api/snap/snappb/snap.proto`.
 #[derive(Message)]
-pub(super) struct SnapshotFile {
+pub(crate) struct SnapshotFile {
     #[prost(uint32, required, tag = "1")]
     pub crc: u32,
     /// A [`Snapshot`].
@@ -82,9 +82,9 @@ pub(super) struct SnapshotFile {
     pub data: Vec<u8>,
 }
 
-/// Source of this and all further messages: etcd-io/raft, `raftpb/raft.proto`.
+/// Source of this and the next six: etcd-io/raft, `raftpb/raft.proto`.
 #[derive(Message)]
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     /// etcd's old v2 store, as JSON.
     #[prost(bytes = "vec", tag = "1")]
     pub data: Vec<u8>,
@@ -93,7 +93,7 @@ pub(super) struct Snapshot {
 }
 
 #[derive(Message)]
-pub(super) struct SnapshotMetadata {
+pub(crate) struct SnapshotMetadata {
     #[prost(message, required, tag = "1")]
     pub conf_state: ConfState,
     #[prost(uint64, required, tag = "2")]
@@ -104,13 +104,13 @@ pub(super) struct SnapshotMetadata {
 
 /// The members at a snapshot. Ours has none, because the log adds them.
 #[derive(Message)]
-pub(super) struct ConfState {}
+pub(crate) struct ConfState {}
 
 /// The [`Entry::type`] of an entry whose data is a [`ConfChange`].
-pub(super) const CONF_CHANGE: i32 = 1;
+pub(crate) const CONF_CHANGE: i32 = 1;
 
 #[derive(Message)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     #[prost(int32, required, tag = "1")]
     pub r#type: i32,
     #[prost(uint64, required, tag = "2")]
@@ -122,10 +122,10 @@ pub(super) struct Entry {
 }
 
 /// The [`ConfChange::type`] that adds a member.
-pub(super) const ADD_NODE: i32 = 0;
+pub(crate) const ADD_NODE: i32 = 0;
 
 #[derive(Message)]
-pub(super) struct ConfChange {
+pub(crate) struct ConfChange {
     /// The request that waits for this change, or 0.
     #[prost(uint64, required, tag = "1")]
     pub id: u64,
@@ -139,7 +139,7 @@ pub(super) struct ConfChange {
 }
 
 #[derive(Message)]
-pub(super) struct HardState {
+pub(crate) struct HardState {
     #[prost(uint64, required, tag = "1")]
     pub term: u64,
     /// The member that got this member's vote, or 0.
@@ -148,4 +148,16 @@ pub(super) struct HardState {
     /// The index of the last committed entry.
     #[prost(uint64, required, tag = "3")]
     pub commit: u64,
+}
+
+/// The [`AlarmMember::alarm`] of a member whose data differs from that of the others.
+pub(crate) const CORRUPT: i32 = 2;
+
+/// The name of an entry in the bucket `alarm`. Source: etcd, `api/etcdserverpb/rpc.proto`.
+#[derive(Message)]
+pub(crate) struct AlarmMember {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    #[prost(int32, tag = "2")]
+    pub alarm: i32,
 }

@@ -1,0 +1,43 @@
+//! The times that the API server writes into an object. Other times, such as `renewTime`, are by the clocks of nodes.
+//!
+//! Source: Kubernetes, `apiserver/pkg/registry/rest/meta.go`, `apimachinery/pkg/util/managedfields`.
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::object::metadata;
+
+/// The times in the metadata of an object, in whole seconds. An object that can't be read has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stamps {
+    /// Its `creationTimestamp`.
+    pub created: Option<Timestamp>,
+    /// When each program last set a field, and how the program calls itself. Scaling leaves no time.
+    pub managers: Vec<(Option<Timestamp>, String)>,
+}
+
+impl Stamps {
+    /// Reads them from a stored value.
+    pub fn of(stored: &[u8]) -> Self {
+        let metadata = metadata(stored).unwrap_or_default();
+        let time = |time: &Value| time.as_str()?.parse().ok();
+        let manager =
+            |entry: &Value| Some((time(&entry["time"]), entry["manager"].as_str()?.to_owned()));
+        let entries = metadata["managedFields"].as_array().into_iter().flatten();
+        Self {
+            created: time(&metadata["creationTimestamp"]),
+            managers: entries.filter_map(manager).collect(),
+        }
+    }
+
+    /// The time of the latest change that has left one.
+    pub fn changed(&self) -> Option<Timestamp> {
+        self.managers.iter().filter_map(|(at, _)| *at).max()
+    }
+}
+
+/// Whether this is the key of a Lease of a node or of the control plane. These change every few seconds, and users don't
+/// write them.
+pub fn is_system_lease(key: &[u8]) -> bool {
+    key.starts_with(b"/registry/leases/kube-")
+}
