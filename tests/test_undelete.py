@@ -135,8 +135,9 @@ def test_what_is_not_found_is_an_error_with_the_searched_backups(aws, cluster):
     assert aws.command("undelete", cluster.name).returncode == 2
 
 
-def test_an_object_that_lived_for_minutes_comes_from_kopss_own_backup(aws, cluster):
+def test_an_object_that_lived_for_minutes_comes_from_kopss_own_backup(aws):
     """It was created 20 minutes ago, and deleted 2 minutes ago."""
+    cluster = aws.cluster(etcd_clusters=("main",), masters=1)
     store = cluster.write_control_files("my-kops-state")
     put_on(aws, cluster, {"main/a": kubernetes_objects("before")})
     aws.advance(minutes=18)

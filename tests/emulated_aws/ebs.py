@@ -4,7 +4,7 @@ The attribute `image` of a volume or snapshot has the path of the file. Without 
 that have only zeros don't exist, unless they were written with these APIs.
 
 Kubernetes renews its Leases as long as etcd runs. So `live_until` says how new the data in an image is: in the Leases that
-the emulated AWS returns, this is the time of the last renewal.
+the emulated AWS returns, this is the API server's stamp of the last renewal. The revision stays as it is.
 """
 
 import base64
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 BLOCK_BYTES = 512 * 1024
 DEFAULT_KEY = "arn:aws:kms:eu-west-2:123456789012:key/default"
-# The end of an API server's Lease: its holder, its duration, and the seconds of the renewal as a varint of 5 bytes.
-_RENEWED = re.compile(rb"(apiserver-\w{26}_[0-9a-f-]{36}\x10\x90\x1c\".\x08).{5}", re.DOTALL)
+# The API server's stamp in the managedFields of a Lease: the API version, and the seconds as a varint of 5 bytes.
+_RENEWED = re.compile(rb"(\x12\x06Update\x1a\x16coordination\.k8s\.io/v1\".\x08).{5}", re.DOTALL)
 
 
 def list_blocks(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
