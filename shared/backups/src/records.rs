@@ -165,11 +165,17 @@ impl<'a> Records<'a> {
         self,
         cluster: &ClusterName,
     ) -> Result<BTreeMap<BackupId, Verdict>, AwsError> {
-        let item = self.get(&format!("{cluster}{BACKUPS}")).await?;
+        let item = match (self.get(&format!("{cluster}{BACKUPS}")).await, self.place) {
+            // Verdicts only save time, so a person can look into backups without the file.
+            (Err(_), Some(RecordsPlace::File(_))) => None,
+            (item, _) => item?,
+        };
         Ok(verdicts(&item.unwrap_or_default()))
     }
 
     /// Remembers what somebody has found in a backup, if anything, and forgets what is known about others.
+    ///
+    /// It is no error if the file can't be written.
     pub async fn remember(
         self,
         cluster: &ClusterName,
@@ -188,7 +194,8 @@ impl<'a> Records<'a> {
                 let item = items.entry(key.clone()).or_default();
                 item.retain(|name, _| !removed.contains(name));
                 item.extend(set.into_iter().chain([(KEY.to_owned(), key)]));
-            }),
+            })
+            .or(Ok(())),
         }
     }
 

@@ -205,7 +205,12 @@ impl<'a> Worker<'a> {
             }
             self.restore().transferred =
                 (expected_bytes > 0).then_some((self.aws.transferred_bytes(), expected_bytes));
-            self.save().await?;
+            match self.save().await {
+                // A transfer takes long and doesn't touch the cluster, so it may go on without the lock.
+                Err(Interruption::Problem(problem))
+                    if expected_bytes > 0 && problem.outage().is_some() => {}
+                saved => saved?,
+            }
         }
     }
 
