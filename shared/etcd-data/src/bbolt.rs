@@ -141,6 +141,9 @@ impl Database {
                 Page::parse(&bytes, id * self.page_bytes).map_err(|what| damaged(id, what))?;
             if page.is_branch {
                 pages.extend(page.elements.iter().rev().map(|element| element.child));
+                if pages.len() > is_read.len() {
+                    return Err(damaged(id, "leads to more pages than there are"));
+                }
                 continue;
             }
             if let (Some(first), Some(last)) = (page.elements.first(), page.elements.last()) {

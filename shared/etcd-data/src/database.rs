@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
 use prost::Message;
@@ -95,7 +96,7 @@ impl Database {
     /// [`ReadError::Damaged`] if a page or a lease can't be decoded.
     pub fn summary(&self) -> Result<Summary, ReadError> {
         self.0.for_each("lease", &mut |lease| {
-            decode_lease(lease.value).map_err(|_| damaged("a lease"))
+            decode_lease(lease).map_err(|_| damaged("a lease"))
         })?;
         let mut summary = Summary {
             revision: self.revision()?,
@@ -228,12 +229,13 @@ impl Database {
 ///
 /// # Errors
 ///
-/// [`ReadError::Damaged`] if `source` is damaged, and [`ReadError::Unreadable`] if a file can't be read or written.
+/// [`ReadError::Damaged`] if `source` is damaged, [`ReadError::DiskFull`], and [`ReadError::Unreadable`] if a file can't be
+/// read or written for another reason.
 pub fn write_database(
     source: Option<&Database>,
     is_wanted: &dyn Fn(&[u8]) -> bool,
     revision: u64,
-    target: &File,
+    target: impl Write + Seek,
 ) -> Result<(), ReadError> {
     let mut writer = Writer::new(target)?;
     let mut keys = Bucket::new();
@@ -260,6 +262,40 @@ pub fn write_database(
     writer.add(&mut meta, b"term", &one)?;
     writer.end("meta", meta)?;
     Ok(writer.finish()?)
+}
+
+/// The size in bytes of the file that [`write_database`] would write.
+///
+/// # Errors
+///
+/// If `source` is damaged or can't be read.
+pub fn written_bytes(
+    source: &Database,
+    is_wanted: &dyn Fn(&[u8]) -> bool,
+) -> Result<u64, ReadError> {
+    let mut counter = Counter(0);
+    write_database(Some(source), is_wanted, 0, &mut counter)?;
+    Ok(counter.0)
+}
+
+/// Counts the bytes that are written to it. That is the size of a database, because each of its pages is written once.
+struct Counter(u64);
+
+impl Write for Counter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Seek for Counter {
+    fn seek(&mut self, _: SeekFrom) -> io::Result<u64> {
+        Ok(0)
+    }
 }
 
 /// Decodes an entry. Its name is the revision, `_`, the number within the revision, and `t` if the key was deleted.
@@ -304,8 +340,12 @@ fn decode_entry<'a>(element: &Element<'a>) -> Option<Entry<'a>> {
 }
 
 /// Source: etcd, `server/lease/leasepb/lease.proto`, `Lease`.
-fn decode_lease(message: &[u8]) -> Result<(), Malformed> {
-    for field in Fields(message) {
+fn decode_lease(lease: &Element) -> Result<(), Malformed> {
+    // Its name is its id. The writer keeps a name of each page in memory.
+    if lease.key.len() != size_of::<i64>() {
+        return Err(Malformed);
+    }
+    for field in Fields(lease.value) {
         if let (1..=3, number) = field? {
             number.varint()?;
         }

@@ -1,5 +1,7 @@
 //! The error of this crate.
 
+use std::io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
+
 use thiserror::Error;
 
 /// Why data could not be read.
@@ -14,6 +16,9 @@ pub enum ReadError {
     /// The data can't be accessed, for example because a permission is missing.
     #[error("{0}")]
     Unreadable(String),
+    /// There is no room for a copy of the data, or for a new database.
+    #[error("The disk for temporary files is full. Set TMPDIR to a folder with more room.")]
+    DiskFull,
 }
 
 impl ReadError {
@@ -28,6 +33,9 @@ impl ReadError {
 
 impl From<std::io::Error> for ReadError {
     fn from(error: std::io::Error) -> Self {
-        Self::Unreadable(error.to_string())
+        match error.kind() {
+            StorageFull | QuotaExceeded | FileTooLarge => Self::DiskFull,
+            _ => Self::Unreadable(error.to_string()),
+        }
     }
 }

@@ -8,7 +8,8 @@ use flate2::read::GzDecoder;
 
 use super::{Random, SHARED, file_with};
 use crate::ReadError;
-use crate::database::{Database, Summary, write_database};
+use crate::bbolt::{Bucket, Writer};
+use crate::database::{Database, FILE_BYTES_MAX, Summary, write_database, written_bytes};
 
 const PAGE: usize = 4096;
 const REVISION: u64 = 1_795_332_600_000_000;
@@ -66,6 +67,8 @@ fn a_written_database_has_all_keys_and_a_higher_revision() {
     for revision in [REVISION, REVISION + 1] {
         let target = tempfile::tempfile().unwrap();
         write_database(Some(&source), &is_wanted, revision, &target).unwrap();
+        let bytes = target.metadata().unwrap().len();
+        assert_eq!(written_bytes(&source, &is_wanted), Ok(bytes));
         let written = Database::open(target).unwrap();
         assert_eq!(live(&written), expected);
         assert_eq!(written.summary().unwrap().revision, revision);
@@ -127,4 +130,48 @@ fn random_damage_causes_no_panic() {
         }
     }
     assert!((100..1400).contains(&damaged), "{damaged}");
+}
+
+#[test]
+fn a_database_at_the_largest_quota_is_read() {
+    let open = |bytes| {
+        let file = file_with(&kubernetes("before"));
+        file.set_len(bytes).unwrap();
+        Database::open(file)?.summary()
+    };
+    assert_eq!(open((8 << 30) + (32 << 10)).unwrap().revision, 389);
+    let error = open(FILE_BYTES_MAX + 1);
+    assert!(matches!(error, Err(ReadError::Unsupported(_))), "{error:?}");
+}
+
+/// Short keys in ascending order take the most memory for their size. The function `restore` has 1,769 MiB.
+#[test]
+fn millions_of_keys_take_limited_memory() {
+    let file = tempfile::tempfile().unwrap();
+    let (mut writer, mut keys) = (Writer::new(&file).unwrap(), Bucket::new());
+    for number in 0..5_000_000_u32 {
+        let name = [
+            &1_u64.to_be_bytes()[..],
+            b"_\0\0\0\0",
+            &number.to_be_bytes(),
+        ]
+        .concat();
+        let entry = [b"\x18\x01\x0a\x04", &number.to_be_bytes()[..]].concat();
+        writer.add(&mut keys, &name, &entry).unwrap();
+    }
+    writer.end("key", keys).unwrap();
+    writer.finish().unwrap();
+    let error = Database::open(file).unwrap().live(&|_| true).err();
+    assert!(
+        matches!(error, Some(ReadError::Unsupported(_))),
+        "{error:?}"
+    );
+    // Only Linux has this file.
+    if let Ok(status) = std::fs::read_to_string("/proc/self/status") {
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:");
+        let peak_kib: u64 = words.nth(1).unwrap().parse().unwrap();
+        assert!(peak_kib < 900 << 10, "{peak_kib}");
+    }
 }
