@@ -39,9 +39,9 @@ test: ## Run all tests
 	$(PYTHON) -m pytest -q -n auto --maxprocesses 8 tests
 
 .PHONY: bench
-bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=objects runs one part
+bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part
 	cargo build --locked --release --workspace --bins
-	$(PYTHON) tests/bench.py $(ONLY)
+	SIZE=$(SIZE) $(PYTHON) tests/bench.py $(ONLY)
 
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed ## Check format, Rust code, the template, and links in the documentation

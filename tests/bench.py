@@ -1,16 +1,22 @@
 """Compares this project with what people would use instead. `make bench` runs all parts, and `make bench ONLY=objects` one.
 
+`make bench ONLY=restore SIZE=8GiB` restores a database of that size. It needs six times as much room in TMPDIR, and as much
+memory for the function's disk.
+
 The emulated AWS answers at once. Calls to the real AWS take longer, for the functions and for the alternatives.
 """
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -22,10 +28,12 @@ import large_database
 from conftest import Aws
 from emulated_aws.aws import OPERATIONS
 from emulated_aws.call import Answer, Call
-from images import put_on, volume_with
-from test_real_etcd import Member, free_port
+from images import put_on
+from small_disk import small_disk
 from test_terraform import start_terraform
 
+# `EphemeralStorage` of the function restore in template.yaml.
+LAMBDA_DISK_MIB = 10240
 # An efficient script: it lists the volumes and the snapshots once, and counts them in memory.
 AUDIT_BY_BOTO3 = """
 import boto3, collections, resource
@@ -68,28 +76,56 @@ def plan(aws: Aws) -> None:
 
 
 def restore(aws: Aws) -> None:
-    """Three members with a database of 1 GiB."""
-    if not shutil.which("etcd"):
-        print("restore: not measured. etcd isn't installed.")
-        return
-    with tempfile.TemporaryDirectory() as directory:
-        folder = Path(directory)
-        etcd = Member("etcd-a", folder / "source", free_port())
-        etcd.put("/registry/namespaces/kube-system", "k8s:enc:aescbc:v1:key1:secret")
-        for number in range(1024):
-            etcd.put(f"/registry/configmaps/shop/{number:04}", f"{number:04}" * (1 << 18))
-        etcd.stop()
+    """Three members with a database in which all keys are live. If Lambda's disk is too small, the command does the work."""
+    size = os.environ.get("SIZE") or "1GiB"
+    if not (match := re.fullmatch(r"(\d+) ?([MG])iB", size)):
+        sys.exit("SIZE: expected a size like 300MiB or 8GiB")
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        try:
+            aws.settings["TMPDIR"] = str(stack.enter_context(small_disk(LAMBDA_DISK_MIB)))
+        except pytest.skip.Exception as reason:
+            print(f"restore: the function's disk has no limit, because {reason}.")
+        stack.enter_context(patch.object(aws, "wait", partial(aws.wait, real_seconds=3 * 3600)))
+        image = large_database.volume(Path(directory), int(match[1]) << {"M": 20, "G": 30}[match[2]])
         cluster = aws.cluster(etcd_clusters=("main",))
-        put_on(aws, cluster, dict.fromkeys(cluster.volumes, volume_with(folder / "source", folder, "4G")))
+        put_on(aws, cluster, dict.fromkeys(cluster.volumes, image))
         cluster.back_up()
         cluster.lose_volumes()
         aws.call_seconds = 0.002  # calls run in parallel
-        event = {"cluster": cluster.name}
-        report("restore: a plan with a database of 1 GiB", seconds(aws.invoke, "restore", {**event, "action": "plan"}))
+        aws.after_each_call.append(forget_block)
+        event, began = {"cluster": cluster.name}, time.perf_counter()
+        try:
+            aws.invoke("restore", {**event, "action": "plan"})
+            refusal = None
+        except function.FunctionError as error:
+            assert error.type == "DiskTooSmall", error
+            refusal = error
+        report(f"restore: a plan with a database of {size}", time.perf_counter() - began, peak_kib(aws, "restore"))
         aws.calls.clear()
-        duration = seconds(aws.restore, event)
+        began = time.perf_counter()
+        if refusal:
+            print(f"  {refusal}")
+            answer, peak = restore_locally(aws, cluster.name, directory)
+        else:
+            answer, peak = aws.restore(event), peak_kib(aws, "restore")
+        duration = time.perf_counter() - began
+        assert answer.get("stage") == "done", answer
         written = sum(call.operation == "PutSnapshotBlock" for call in aws.calls) // 2
-        report(f"restore: three members, {written} MiB written", duration, peak_kib(aws, "restore"))
+        report(f"restore{' --local' if refusal else ''}: three members, {written} MiB written", duration, peak)
+
+
+def restore_locally(aws: Aws, cluster: str, directory: str) -> tuple[Any, int]:
+    """The answer of the command, and its peak memory in KiB at its last call to EC2."""
+    peaks = []
+    aws.after_each_call.append(lambda call: call.service == "ec2" and peaks.append(peak_kib(aws, "etcd-backup")))
+    run = aws.command("restore", cluster, "--local", "--yes", "-o", "json", environment={"TMPDIR": directory})
+    return json.loads(run.stdout), peaks[-1]
+
+
+def forget_block(call: Call) -> None:
+    """The emulated AWS keeps all calls. With their blocks, it would need the memory of all written databases."""
+    if call.operation == "PutSnapshotBlock":
+        call.request.body = call.parameters["BlockData"] = b""
 
 
 def audit(aws: Aws) -> None:

@@ -6,11 +6,14 @@ This writes bbolt's format itself, because the real etcd would take minutes. Sou
 import gzip
 import hashlib
 import itertools
+import os
+import random
+import shutil
 import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from images import FIXTURES, _make, message
+from images import FIXTURES, _make, _make_filesystem, _state, message
 from written_volume import fields
 
 PAGE = 4096
@@ -51,6 +54,27 @@ def snapshots(objects: int, megabytes: int) -> tuple[Path, Path]:
     return directory / "before.db", directory / "after.db"
 
 
+def volume(directory: Path, size: int, keys: int | None = None) -> Path:
+    """The image of a volume whose database is a little larger than `size` bytes. It can't be compressed.
+
+    It is full of Secrets. With `keys`, there are only so many, and the rest are their old versions.
+    """
+    files, image, noise = directory / "files", directory / "volume.img", random.Random(0)
+    database = files / "data/token/member/snap/db"
+    database.parent.mkdir(parents=True)
+    (files / "state").write_bytes(_state("token", ["etcd-a"]))
+    writer, encrypted = _Writer(database), b"k8s:enc:aescbc:v1:key1:"
+    numbers = itertools.cycle(range(keys)) if keys else itertools.count()
+    secrets = ((b"/registry/secrets/shop/%d" % number, encrypted + noise.randbytes(16_000)) for number in numbers)
+    writer.add(_real_objects().items())
+    writer.add(itertools.takewhile(lambda _: writer.file.tell() < size, secrets))
+    writer.finish()
+    os.truncate(database, database.stat().st_size // PAGE * PAGE)  # only a snapshot has a checksum
+    _make_filesystem(files, image, f"{(size >> 20) * 9 // 8 + 64}M")
+    shutil.rmtree(files)
+    return image
+
+
 def namespace(number: int) -> str:
     """As long as `shop`, so that the lengths in protobuf stay right."""
     return f"{number:04x}"
@@ -77,10 +101,10 @@ def _real_objects() -> dict[bytes, bytes]:
 class _Writer:
     """Writes a snapshot as `etcdctl snapshot save` does: a database and its SHA-256."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, first_revision: int = 2) -> None:
         self.file = path.open("w+b")
         self.file.seek(2 * PAGE)
-        self._revisions = itertools.count(2)
+        self._revisions = itertools.count(first_revision)
         # The first name and the number of each page of the bucket `key`.
         self._pages: list[tuple[bytes, int]] = []
 
@@ -99,12 +123,13 @@ class _Writer:
         if entries:
             self._pages.append((entries[0][0], self._leaf(entries)))
 
-    def finish(self) -> None:
+    def finish(self, **more_buckets: dict[bytes, bytes]) -> None:
         pages = self._pages
         while len(pages) > 1:
             pages = [(pages[at][0], self._branch(pages[at : at + 100])) for at in range(0, len(pages), 100)]
         buckets = {b"key": pages[0][1], b"lease": self._leaf([]), b"meta": self._leaf([(b"consistent_index", (1).to_bytes(8, "big"))])}
-        root = self._leaf([(name, struct.pack("<QQ", page, 0)) for name, page in buckets.items()], flags=1)
+        buckets |= {name.encode(): self._leaf(sorted(entries.items())) for name, entries in more_buckets.items()}
+        root = self._leaf([(name, struct.pack("<QQ", page, 0)) for name, page in sorted(buckets.items())], flags=1)
         freelist = self._page(FREELIST, 0, b"")
         self.file.seek(0)
         for transaction in (0, 1):
