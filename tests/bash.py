@@ -175,6 +175,10 @@ def _call(aws: Any, arguments: list[str]) -> str:
         elif option == "filters":
             filters = [value.removeprefix("Name=").split(",Values=") for value in values]
             parameters[name] = [{"Name": key, "Values": wanted.split(",")} for key, wanted in filters]
+        elif kind == "structure" and values[0][0] != "{":
+            parameters[name] = dict(pair.split("=") for pair in values[0].split(","))
+        elif kind == "integer":
+            parameters[name] = int(values[0])
         elif values[0][0] in "[{":
             parameters[name] = json.loads(values[0])
         else:

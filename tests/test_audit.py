@@ -10,6 +10,8 @@ import pytest
 from bash import blocks, run_with_real_cli
 from conftest import SCHEDULED_EVENT
 from function import ROOT, FunctionError
+from images import put_on, replaced_image
+from restore_helpers import carry_out
 from restore_rules import invoke_offered, run_commands
 
 
@@ -97,7 +99,7 @@ def test_snapshots_without_their_etcd_tag_are_found(aws, backed_up):
         del aws.ec2.tags[snapshot.id]["k8s.io/etcd/events"]
 
     audit = aws.invoke("audit", {})
-    assert kinds(audit) == ["snapshot_missing", "snapshot_tag_wrong"]
+    assert kinds(audit) == ["snapshot_tag_wrong"] and "events/a of k8s.mycompany.tld has no snapshot" in audit["text"]
     run_commands(aws, audit["text"])
     assert kinds(aws.invoke("audit", {})) == []
 
@@ -151,7 +153,8 @@ def test_the_printed_commands_help_if_there_has_never_been_a_policy(aws):
     aws.cluster(masters=1)
     aws.advance(days=3)
     audit = aws.invoke("audit", {})
-    assert kinds(audit) == ["not_restorable", "policy_missing", "snapshot_missing"]
+    assert kinds(audit) == ["not_restorable", "policy_missing"]
+    assert "has no snapshot since" in audit["text"] and "etcd-backup=off" in audit["text"]
     run_commands(aws, audit["text"], "etcd-backup ")
     aws.advance(minutes=5)
     assert kinds(aws.invoke("audit", {})) == []
@@ -168,7 +171,7 @@ def test_the_printed_commands_correct_tags(aws, backed_up):
             del tags[name]
             tags.update(wrong)
             audit = aws.invoke("audit", {})
-            assert "volume_tag_wrong" in kinds(audit), name
+            assert kinds(audit) == ["volume_not_targeted" if name == "k8s.io/role/master" else "volume_tag_wrong"], name
             assert audit["text"].count("aws ec2 create-tags") == 1
             run_commands(aws, audit["text"], "aws ec2 create-tags")
             assert tags == right
@@ -264,6 +267,76 @@ def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, 
         assert kinds(audit) == (["volume_missing"] if is_lost else [])
         assert (audit["orphaned_snapshots"]["count"] == 0) == is_lost
         aws.advance(days=1)
+
+
+def test_the_advice_keeps_the_last_backup_of_an_etcd_that_was_emptied(aws):
+    cluster = aws.cluster(masters=1)
+    aws.settings |= {"RETAIN_COUNT": "3", "HOURLY_RETAIN_COUNT": "0"}
+    aws.invoke("converge", {})
+    aws.advance(days=2)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(days=1)
+    check_clusters(aws)
+    text = aws.invoke("audit", {})["text"]
+    assert re.search("made again on purpose.* ends with the first daily check after 2026-12-01 06:", text), text
+    run_commands(aws, text)
+
+    aws.advance(days=7)
+    check_clusters(aws)
+    assert kinds(aws.invoke("audit", {})) == []
+    assert carry_out(aws, invoke_offered(aws, text))["stage"] == "done"
+
+
+def test_a_day_of_damaged_backups_of_kops_is_found(aws):
+    cluster = aws.cluster(masters=1)
+    aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state")
+    aws.invoke("converge", {})
+    for _ in range(5):
+        aws.advance(hours=5)
+        file = cluster.file_in(store, f"backups/etcd/main/{cluster.back_up_by_kops(store)}/etcd.backup.gz")
+        aws.boto("s3").put_object(**file, Body=aws.boto("s3").get_object(**file)["Body"].read()[:5000])
+    check_clusters(aws)
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["etcd_warning"] and "kops's backups" in audit["text"]
+
+
+def test_what_is_wrong_with_the_whole_state_store_is_one_finding(aws):
+    clusters = [aws.cluster(f"{name}.mycompany.tld", masters=1) for name in ("k8s", "other")]
+    for cluster in clusters:
+        aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state", region="us-east-1")
+    aws.invoke("converge", {})
+    aws.advance(hours=2)
+    s3 = aws.boto("s3", "us-east-1")
+
+    def found():
+        audit = aws.invoke("audit", {})
+        assert kinds(audit) in ([], ["state_store_unsafe"]), audit["text"]
+        return [finding["severity"] for finding in audit["findings"]], audit["text"]
+
+    s3.put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Suspended"})
+    aws.fail("s3", "GetBucketVersioning", code="AccessDenied", status=403)
+    severities, text = found()
+    assert severities == [] and "versioning of the bucket my-kops-state was not checked" in text
+    severities, text = found()
+    assert severities == ["warning"] and "kops delete cluster" in text, text
+    run_commands(aws, text)
+    assert found()[0] == []
+
+    # The functions may not read the backups there.
+    cluster.write_spec(store, "us-east-1", backup_store="s3://elsewhere/etcd")
+    for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=f"{cluster.name}/backups/")["Contents"]:
+        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    check_clusters(aws)
+    assert found()[0] == []
+
+    s3.put_object(**cluster.file_in(store, "pki/private/kubernetes-ca/keyset.yaml"), Body=b"secret", StorageClass="GLACIER")
+    severities, text = found()
+    assert severities == ["critical"] and "keyset.yaml" in text
+
+    for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=cluster.name)["Contents"]:
+        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    severities, text = found()
+    assert severities == ["critical"] and f"has no files of {cluster.name}" in text
 
 
 def test_blank_volumes_stay_a_loss_although_nobody_has_read_their_snapshots(aws, backed_up):

@@ -20,7 +20,7 @@ from moto.core.utils import get_service_model
 from moto.iam.models import iam_backends
 
 from .call import AwsError, Call
-from .ec2 import volume_state
+from .ec2 import is_locked, volume_state
 
 if TYPE_CHECKING:
     from .aws import EmulatedAws
@@ -343,9 +343,10 @@ def _delete_old_snapshots(aws: "EmulatedAws", policy: Policy, schedule: dict[str
     for volume_id in volume_ids if count else []:
         present = [id for id in policy.snapshots[schedule["Name"], volume_id] if id in aws.ec2.snapshots]
         for id in present[:-count]:
-            aws.ec2.delete_snapshot(id)
-            aws.ec2.tags.pop(id, None)
-        policy.snapshots[schedule["Name"], volume_id] = present[-count:]
+            if not is_locked(aws, aws.ec2.snapshots[id]):
+                aws.ec2.delete_snapshot(id)
+                aws.ec2.tags.pop(id, None)
+        policy.snapshots[schedule["Name"], volume_id] = present
 
 
 OPERATIONS = {

@@ -1,5 +1,6 @@
 """The parts of S3 in which moto differs from the real S3: buckets in other Regions, and the dates of lifecycle rules."""
 
+import re
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +36,8 @@ def answer(aws: "EmulatedAws", call: Call) -> Answer:
     answer = answer_by_moto(call)
     if call.operation == "ListObjectsV2":
         answer.body = without_control_codes(answer.body.decode()).encode()
+    if call.operation == "GetBucketVersioning":  # moto gives the outer element another name than S3 does
+        answer.body = re.sub(rb"GetBucketVersioning\w+", b"VersioningConfiguration", answer.body)
     if call.operation in ("HeadObject", "GetObject") and answer.status == 200:
         bucket, name = bucket_of(aws, call), call.parameters["Key"]
         if expirations := sorted(_expirations(bucket, name)):

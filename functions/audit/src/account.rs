@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use etcd_backup_aws::dlm::{self, Policies, Policy};
-use etcd_backup_aws::{Aws, ec2, masters, sns};
+use etcd_backup_aws::{Aws, ec2, masters, s3, sns};
 use etcd_backup_backups::records::{Records, Remembered};
 use etcd_backup_core::cluster::{Snapshot, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::command::{Command, Commands};
@@ -151,6 +151,8 @@ pub struct Context<'a> {
     /// The snapshots that our DLM policy took, by volume. They include those from after `now`, because DLM has deleted
     /// others for them.
     pub policy_snapshots: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
+    /// The buckets of state stores that keep no old versions of files.
+    pub unversioned: BTreeSet<String>,
     /// What could not be checked, and why.
     pub unchecked: Vec<String>,
 }
@@ -211,6 +213,7 @@ impl<'a> Context<'a> {
             clusters,
             off: off.into_keys().collect(),
             policy_snapshots: taken_by_policy.into_group_map_by(|snapshot| &snapshot.volume_id),
+            unversioned: BTreeSet::new(),
             unchecked,
         }
     }
@@ -227,6 +230,18 @@ impl<'a> Context<'a> {
         let failures =
             join_all(existing.map(|cluster| cluster.read_more(aws, self.settings))).await;
         self.unchecked.extend(failures.into_iter().flatten());
+        let clusters = self.clusters.values();
+        let stores = clusters.flat_map(|cluster| &cluster.state_store.found_in);
+        for store in stores.unique_by(|store| &store.bucket).collect_vec() {
+            match s3::keeps_versions(aws, store).await {
+                Ok(true) => {}
+                Ok(false) => drop(self.unversioned.insert(store.bucket.to_string())),
+                Err(error) => self.unchecked.push(format!(
+                    "The versioning of the bucket {} was not checked, because {error}",
+                    store.bucket
+                )),
+            }
+        }
         if let Some(topic) = &self.settings.alert_topic_arn
             && sns::has_no_subscriber(aws, topic).await
         {
@@ -258,7 +273,7 @@ impl<'a> Context<'a> {
         // After a loss, these are the backups.
         let losses = findings
             .iter()
-            .filter(|found| found.kind == Kind::VolumeMissing);
+            .filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
         let lost = BTreeSet::from_iter(losses.flat_map(|found| &found.cluster));
         let is_needed = |tags: &Tags| {
             !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster))

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::schedule::utc;
+use etcd_backup_core::tags::OFF;
 use etcd_backup_core::text::{count, duration};
 use jiff::Timestamp;
 
 use crate::account::OrphanedSnapshots;
+use crate::finding::{Finding, Kind};
 use crate::{Audit, ClusterSummary, LastDrill};
 
 /// How many clusters and findings the text lists.
@@ -55,6 +57,24 @@ pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
         if !next_steps.contains(&finding.next_step) {
             next_steps.push(finding.next_step.clone());
         }
+    }
+    let lacks_backups = |finding: &Finding| {
+        let mut empty = audit.clusters.iter().filter(|one| one.backups == 0);
+        matches!(
+            finding.kind,
+            Kind::SnapshotMissing | Kind::VolumeNotTargeted
+        ) || matches!(finding.kind, Kind::NotRestorable | Kind::PolicyMissing)
+            && empty.any(|one| {
+                finding
+                    .cluster
+                    .as_ref()
+                    .is_none_or(|name| *name == one.cluster)
+            })
+    };
+    if audit.findings.iter().any(lacks_backups) {
+        next_steps.push(format!(
+            "If a cluster has no backups on purpose, add the tag {OFF}=off to its etcd volumes, with kops's cloudLabels."
+        ));
     }
     text += &more(audit.findings.len(), FINDINGS_MAX, "findings");
     Alert {

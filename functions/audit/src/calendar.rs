@@ -20,6 +20,7 @@ use maud::{Markup, PreEscaped, html};
 use crate::ClusterSummary;
 use crate::account::{Context, runs_with_snapshot};
 use crate::alert::{backups, verdict};
+use crate::checks::symptoms;
 use crate::cluster::ClusterBackups;
 use crate::finding::Finding;
 
@@ -48,7 +49,9 @@ const NONE: Look = ("soft", "·", "no snapshot");
 
 /// The widget. It shows the clusters with the worst findings first.
 pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
-    let mut of_cluster = findings
+    // Each row shows its own, also if they have one cause.
+    let symptoms = symptoms(context);
+    let mut of_cluster = symptoms
         .iter()
         .into_group_map_by(|finding| finding.cluster.as_ref());
     let mut clusters = Vec::new();
@@ -133,7 +136,7 @@ fn cluster_rows(
     let members = etcd_clusters
         .filter_map(|name| cluster.etcd.members.get(&name))
         .flatten();
-    let mut of_kops = cluster.backups();
+    let mut of_kops = cluster.backups(context.now);
     of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
         tbody {

@@ -1,12 +1,13 @@
 //! The checks: one pure function per kind of finding.
 
+mod etcd;
 mod snapshots;
 mod volumes;
 
 use std::cmp::Reverse;
 
 use etcd_backup_aws::dlm::{ENABLED, Policy, keep_or_adopt};
-use etcd_backup_core::backup::{Backup, Facts, Verdict};
+use etcd_backup_core::backup::COMPARED_WITHIN;
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::event::{Action, Event};
@@ -18,25 +19,27 @@ use etcd_backup_core::schedule::utc;
 use etcd_backup_core::settings::DLM_POLICY_DESCRIPTION;
 use etcd_backup_core::tags::owner;
 use etcd_backup_core::text::NO_KOPS;
-use etcd_backup_core::warning::Warning;
+use etcd_backup_core::warning::{Doubtful, Warning};
 use itertools::Itertools;
-use jiff::SignedDuration;
 
 use crate::account::Context;
-use crate::cluster::{CHECKED_WITHIN, ClusterBackups};
+use crate::causes;
+use crate::cluster::{CHECKED_WITHIN, ClusterBackups, Loss};
 use crate::finding::{Finding, Kind, Severity};
 
-/// A member's data may be older than that of the others by this time.
-const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
-
-/// etcd's quota unless kops's spec has another one.
-const QUOTA_BYTES: u64 = 2 << 30;
-
-/// All findings, the worst first.
+/// One finding for each cause, the worst first.
 pub fn findings(context: &Context) -> Vec<Finding> {
+    let mut findings = causes::one_for_each(symptoms(context));
+    findings.sort_by_key(|finding| (Reverse(finding.severity), finding.kind));
+    findings
+}
+
+/// All that is wrong with each volume and member, the worst first.
+pub fn symptoms(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(policy_missing(context));
     findings.extend(policy_unmanaged(context));
+    findings.extend(bucket_unversioned(context));
     for records in context.account.records.values() {
         findings.extend(restore_unfinished(context, &records.restores));
     }
@@ -50,9 +53,11 @@ pub fn findings(context: &Context) -> Vec<Finding> {
         findings.extend(volumes::volume_missing(context, cluster));
         findings.extend(drill_failed(context, cluster));
         if cluster.etcd.volumes.is_empty() {
+            // volume_missing says if it has no backup either.
             if cluster.has_masters
                 && cluster.is_restorable(context.now) == Some(false)
                 && cluster.failed_drill().is_none()
+                && !cluster.backups(context.now).is_empty()
             {
                 findings.extend(not_restorable(context, cluster));
             }
@@ -68,7 +73,7 @@ pub fn findings(context: &Context) -> Vec<Finding> {
         }
         findings.extend(snapshots::retention_wrong(context, cluster));
         findings.extend(state_store_unsafe(context, cluster));
-        findings.extend(etcd_warning(context, cluster));
+        findings.extend(etcd::etcd_warning(context, cluster));
         findings.extend(not_restorable(context, cluster));
     }
     // This leaves out clusters that aren't audited.
@@ -81,7 +86,8 @@ pub fn findings(context: &Context) -> Vec<Finding> {
     }
     findings.sort_by_cached_key(|finding| {
         let (cluster, etcd_cluster) = (finding.cluster.clone(), finding.etcd_cluster.clone());
-        let place = (cluster, etcd_cluster, finding.member.clone());
+        let is_other = etcd_cluster.as_ref().is_some_and(|name| !name.is_main());
+        let place = (cluster, is_other, etcd_cluster, finding.member.clone());
         (Reverse(finding.severity), finding.kind, place)
     });
     findings
@@ -233,6 +239,13 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
         format!("Solve this, and check it again:\n{plan}"),
     );
     let event = Event::new(Action::Plan, name);
+    if let Some(warning) = cluster.unusable_key() {
+        let text = warning.text(&event, context.commands);
+        let message = format!("The check has planned a restore of {name}. {text}");
+        let finding = Finding::new(Kind::NotRestorable, message, next_step).of_cluster(name);
+        // A drill has failed for the same reason.
+        return cluster.failed_drill().is_none().then_some(finding);
+    }
     let problem = match &check.outcome {
         Err(problem) => problem,
         Ok(plan) => {
@@ -246,7 +259,10 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
                 passed_over.text(&event, context.commands)
             );
             let finding = Finding::new(Kind::NotRestorable, message, next_step).of_cluster(name);
-            let is_old = check.began_at.duration_since(plan.backup.at) > CHECKED_WITHIN;
+            // A restore makes its backup the newest data, however old that is.
+            let restored_at = cluster.restored_at().max(cluster.etcd.restored_at());
+            let newest = plan.backup.at.max(restored_at.unwrap_or_default());
+            let is_old = check.began_at.duration_since(newest) > CHECKED_WITHIN;
             return is_old.then(|| finding.with_severity(Severity::Warning));
         }
     };
@@ -262,15 +278,41 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
         }
         // These have findings of their own.
         ErrorKind::MemberDuplicated | ErrorKind::VolumeWouldBeDeleted => return None,
-        ErrorKind::StateStoreUnsafe if !cluster.store_problems(now).is_empty() => return None,
+        ErrorKind::StateStoreUnsafe if !state_store_unsafe(context, cluster).is_empty() => {
+            return None;
+        }
         _ => Severity::Warning,
     };
     let message = format!(
         "{name} can't be restored: {}",
         problem.text(&event, context.commands)
     );
-    let finding = Finding::new(Kind::NotRestorable, message, next_step);
+    let mut finding = Finding::new(Kind::NotRestorable, message, next_step);
+    if let Some(doubtful) = cluster.doubt() {
+        add_advice_on_doubt(context, cluster, doubtful, &mut finding);
+    }
     Some(finding.of_cluster(name).with_severity(severity))
+}
+
+/// Only a person knows whether the earlier cluster is needed. Its backups must last until somebody has decided that.
+fn add_advice_on_doubt(
+    context: &Context,
+    cluster: &ClusterBackups,
+    doubtful: &Doubtful,
+    finding: &mut Finding,
+) {
+    if doubtful.is_rival {
+        return;
+    }
+    let earlier = doubtful.earlier.as_ref();
+    let last = earlier.unwrap_or(&doubtful.backup).at;
+    finding.message += &format!(
+        "\nIf the cluster was made again on purpose, nothing is wrong. In either case, this finding ends with the first daily \
+         check after {}.",
+        utc(last + COMPARED_WITHIN)
+    );
+    let keep = earlier.and_then(|earlier| volumes::keep_snapshot(context, cluster, earlier.at));
+    finding.next_step.insert_str(0, &keep.unwrap_or_default());
 }
 
 /// Says why the latest drill has failed, in the words of AWS, or what it could not delete.
@@ -321,105 +363,58 @@ fn drill_failed(context: &Context, cluster: &ClusterBackups) -> Option<Finding> 
 }
 
 fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let problems = cluster.store_problems(context.now).into_iter();
-    let findings = problems.map(|problem| {
-        Finding::new(
-            Kind::StateStoreUnsafe,
-            problem.message(),
-            problem.next_step(context.commands),
-        )
-        .of_cluster(&cluster.name)
-        .of_etcd_cluster(&problem.etcd_cluster)
-    });
-    findings.collect()
-}
-
-/// What the newest backups show of the running etcd.
-fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let (name, mut findings, mut newest) = (&cluster.name, Vec::new(), Vec::new());
-    for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
-        let snapshots = cluster.etcd.snapshots.get(key).into_iter().flatten();
-        for snapshot in snapshots.filter(|snapshot| snapshot.volume_id == volumes[0].id) {
-            if let Some(Verdict::Good(facts)) = cluster.verdict(&Backup::of_snapshot(snapshot).id) {
-                newest.push((key, snapshot.started, facts));
-                break;
-            }
-        }
-    }
-    let quota_bytes = cluster
-        .state_store
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.main()?.quota_bytes());
-    // All members may have the same problem.
-    for warning in newest
-        .iter()
-        .flat_map(|(.., facts)| problems_of_etcd(facts, quota_bytes))
-        .unique()
+    let (name, store, mut findings) = (&cluster.name, &cluster.state_store, Vec::new());
+    if let Err(problem) = store.check_boot()
+        && store.failure.is_none()
+        && !cluster.etcd.volumes.is_empty()
     {
-        let message = format!("etcd of {name}: {warning}");
-        let next_step = "Solve it before it stops etcd. The documentation has a section for each problem of etcd.";
-        findings.push(Finding::new(Kind::EtcdWarning, message, next_step).of_cluster(name));
-    }
-    let lags = newest
-        .iter()
-        .map(|(_, at, facts)| at.duration_since(facts.data_at));
-    let least = lags.min().unwrap_or_default();
-    for (key, at, facts) in &newest {
-        if at.duration_since(facts.data_at) - least <= LAG_MAX {
-            continue;
+        let message = problem.text(&Event::new(Action::Plan, name), context.commands);
+        let next_step = format!(
+            "Solve this before anybody replaces a master of {name}, and ask again:\n{}",
+            context.commands.audit(Some(name))
+        );
+        findings.push(Finding::new(Kind::StateStoreUnsafe, message, next_step).of_cluster(name));
+        if store.found_in.is_empty() {
+            return findings;
         }
-        let message = format!(
-            "{key} of {name} is cut off from the other members: its snapshot from {} has data from {}.",
-            utc(*at),
-            utc(facts.data_at)
-        );
-        let master = cluster.etcd.volumes[*key][0].attachment.as_ref();
-        let next_step = master.map_or_else(
-            || "Find out why no master has attached its volume.".to_owned(),
-            |attachment| {
-                format!(
-                    "Look at the log of etcd on the master {}, /var/log/etcd.log. If you find no reason, replace the master. \
-                     This deletes no volume:\n{}",
-                    attachment.instance,
-                    context.commands.terminate([&attachment.instance])
-                )
-            },
-        );
-        let finding = Finding::new(Kind::EtcdWarning, message, next_step);
-        findings.push(finding.of_cluster(name).of_member(key));
+    }
+    let losses = cluster.losses();
+    for problem in cluster.store_problems(context.now) {
+        // Without a quorum, etcd-manager makes no backups.
+        let is_down = |loss: &Loss| loss.etcd_cluster == problem.etcd_cluster && !loss.has_quorum;
+        if problem.risk() != Risk::None || !losses.iter().any(is_down) {
+            let next_step = problem.next_step(context.commands);
+            let finding = Finding::new(Kind::StateStoreUnsafe, problem.message(), next_step);
+            let finding = finding.of_cluster(name).with_cause(problem.cause());
+            findings.push(finding.of_etcd_cluster(&problem.etcd_cluster));
+        }
     }
     findings
 }
 
-/// The problems of the running etcd that one backup shows.
-fn problems_of_etcd(facts: &Facts, quota_bytes: Option<u64>) -> Vec<String> {
-    let mut problems = Vec::new();
-    let which = if quota_bytes.is_some() {
-        "its quota"
-    } else {
-        "etcd's default quota"
-    };
-    let quota_bytes = quota_bytes.unwrap_or(QUOTA_BYTES);
-    if facts.size_bytes > quota_bytes / 10 * 8 {
-        problems.push(format!(
-            "The database uses {} % of {which} of {} GiB. At the quota, etcd refuses all changes. See \"Free space in etcd\" in \
-             the documentation.",
-            facts.size_bytes * 100 / quota_bytes,
-            (quota_bytes as f64 / f64::from(1 << 30) * 10.0).round() / 10.0
-        ));
-    }
-    if facts.is_volume_full {
-        problems.push(
-            "The volume is full, so etcd stops at its next change. Enlarge the volume.".to_owned(),
+fn bucket_unversioned(context: &Context) -> Vec<Finding> {
+    let findings = context.unversioned.iter().map(|bucket| {
+        let message = format!(
+            "The state store's bucket {bucket} has no versioning. kops delete cluster deletes a cluster's private keys, and its \
+             snapshots are useless without them."
         );
-    }
-    if let Some(version @ ("3.5.0" | "3.5.1" | "3.5.2")) = facts.etcd_version.as_deref() {
-        problems.push(format!(
-            "etcd {version} can lose changes in a crash (etcd's issue 13766). Upgrade etcd."
-        ));
-    }
-    problems
+        let enable = context.commands.s3("s3api put-bucket-versioning").option("--bucket", bucket);
+        let next_step = format!(
+            "Let the bucket keep old versions. They cost money until a lifecycle rule with NoncurrentVersionExpiration deletes \
+             them:\n{}",
+            enable.words("--versioning-configuration Status=Enabled")
+        );
+        let finding = Finding::new(Kind::StateStoreUnsafe, message, next_step).with_severity(Severity::Warning);
+        let users = context.clusters.values().filter(|cluster| {
+            let mut stores = cluster.state_store.found_in.iter();
+            stores.any(|store| store.bucket == *bucket)
+        });
+        match users.exactly_one() {
+            Ok(only) => finding.of_cluster(&only.name),
+            Err(_) => finding,
+        }
+    });
+    findings.collect()
 }
 
 /// `vol-0a (main/a of k8s.mycompany.tld)`

@@ -5,16 +5,18 @@ use std::collections::BTreeSet;
 use etcd_backup_aws::{Aws, masters};
 use etcd_backup_backups::records::Remembered;
 use etcd_backup_backups::state_store;
-use etcd_backup_core::backup::{Backup, Verdict};
+use etcd_backup_core::backup::{Backup, Source, Verdict};
 use etcd_backup_core::cluster::{Cluster, Volume, VolumeState};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::folder::{CREATED, Folder, FolderProblem};
-use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MemberKey};
+use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey};
+use etcd_backup_core::problem::Problem;
 use etcd_backup_core::record::Check;
 use etcd_backup_core::restore::{Reason, Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_core::tags::{OFF, Tags};
+use etcd_backup_core::warning::{Doubtful, Warning};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::account::Account;
@@ -111,12 +113,35 @@ impl<'a> ClusterBackups<'a> {
         self.records?.verdicts.get(id)
     }
 
-    /// Its backups, except those that are known to be damaged or that EC2 is still writing.
-    pub fn backups(&self) -> Vec<Backup> {
-        let is_damaged = |id: &BackupId| matches!(self.verdict(id), Some(Verdict::Damaged(_)));
+    /// Its backups, except those that are damaged, that EC2 is still writing, or whose name is in the future.
+    pub fn backups(&self, now: Timestamp) -> Vec<Backup> {
+        let distrusts_kops = self.damaged_by_kops().is_some();
         let mut backups = Backup::of_cluster(&self.etcd, &self.state_store.folders);
-        backups.retain(|backup| !backup.is_pending && !is_damaged(&backup.id));
+        backups.retain(|backup| match self.verdict(&backup.id) {
+            _ if backup.is_pending || backup.is_from_future(now) => false,
+            Some(verdict) => !matches!(verdict, Verdict::Damaged(_)),
+            None => !(distrusts_kops && backup.source == Source::StateStore),
+        });
         backups
+    }
+
+    /// The newest damaged backup of kops and the reason, if the latest check has found no good one of the day before it.
+    pub fn damaged_by_kops(&self) -> Option<(Backup, &'a str)> {
+        let checked_at = self.check.as_ref()?.began_at;
+        let backups = self.state_store.folder(&MAIN.into())?.backups();
+        let of_day = backups.filter(|backup| {
+            backup.at + SignedDuration::from_hours(24) > checked_at
+                && !backup.is_from_future(checked_at)
+        });
+        let mut newest = None;
+        for backup in of_day {
+            match self.verdict(&backup.id) {
+                Some(Verdict::Good(_)) => return None,
+                Some(Verdict::Damaged(reason)) => newest = Some((backup, reason.as_str())),
+                _ => {}
+            }
+        }
+        newest
     }
 
     /// Whether somebody has switched the audit off, for example because the cluster lives for a few hours a night.
@@ -161,7 +186,21 @@ impl<'a> ClusterBackups<'a> {
             .check
             .as_ref()
             .filter(|check| now <= check.began_at + CHECKED_WITHIN)?;
-        Some(check.outcome.is_ok())
+        Some(check.outcome.is_ok() && self.unusable_key().is_none())
+    }
+
+    /// What the latest check has found if the newest backup belongs to another Kubernetes cluster than earlier ones.
+    pub fn doubt(&self) -> Option<&Doubtful> {
+        match &self.check.as_ref()?.outcome {
+            Err(Problem::Doubtful(doubtful)) => Some(doubtful),
+            _ => None,
+        }
+    }
+
+    /// The warning of the latest check that the volumes' KMS key may not be used.
+    pub fn unusable_key(&self) -> Option<&Warning> {
+        let mut warnings = self.check.as_ref()?.outcome.as_ref().ok()?.warnings.iter();
+        warnings.find(|warning| matches!(warning, Warning::KeyUnusable(..)))
     }
 
     /// When the last restore ended, or began if it is unfinished.

@@ -22,7 +22,7 @@ pub enum Severity {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Kind {
-    /// etcd-manager may empty an etcd cluster, because of the files in kops's state store.
+    /// etcd-manager may empty an etcd cluster, or new masters can't boot, because of kops's state store.
     StateStoreUnsafe,
     /// A member, an etcd cluster or a whole cluster has no volume.
     VolumeMissing,
@@ -83,6 +83,12 @@ pub struct Finding {
     /// What to do. If several findings have the same text, the alert has it only once.
     #[serde(skip)]
     pub next_step: String,
+    /// Findings of one kind and cluster become one if they have the same cause.
+    #[serde(skip)]
+    pub cause: Option<String>,
+    /// The kind of the finding that explains this one, and takes it in.
+    #[serde(skip)]
+    pub effect_of: Option<Kind>,
 }
 
 impl Finding {
@@ -97,12 +103,19 @@ impl Finding {
             volume_id: None,
             message: message.into(),
             next_step: next_step.into(),
+            cause: None,
+            effect_of: None,
         }
     }
 
     /// A finding that is less severe than others of its kind.
     pub fn with_severity(mut self, severity: Severity) -> Self {
         self.severity = severity;
+        self
+    }
+
+    pub fn with_cause(mut self, cause: impl Into<String>) -> Self {
+        self.cause = Some(cause.into());
         self
     }
 

@@ -5,6 +5,7 @@
 mod account;
 mod alert;
 mod calendar;
+mod causes;
 mod checks;
 mod cluster;
 mod finding;
@@ -160,7 +161,7 @@ fn read(event: &Value) -> Result<AuditEvent, Error> {
 
 impl ClusterSummary {
     fn new(cluster: &ClusterBackups, now: Timestamp) -> Self {
-        let backups = cluster.backups();
+        let backups = cluster.backups(now);
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
 use etcd_backup_backups::records::Remembered;
-use etcd_backup_core::backup::{Backup, Facts, Source, Verdict};
+use etcd_backup_core::backup::{Backup, Facts, Fault, Source, Verdict};
 use etcd_backup_core::cluster::{
     Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
@@ -19,10 +19,11 @@ use etcd_backup_core::problem::{Obstacle, Problem};
 use etcd_backup_core::record::Check;
 use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::settings::{HOURLY_SCHEDULE_NAME, S3Folder, SCHEDULE_NAME};
+use etcd_backup_core::state_store::Spec;
 use etcd_backup_core::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
-use etcd_backup_core::warning::Doubtful;
+use etcd_backup_core::warning::{Doubtful, Warning};
 use insta::assert_snapshot;
 use jiff::SignedDuration;
 use serde_json::json;
@@ -91,6 +92,9 @@ fn healthy(members: &str) -> Account {
     let known = latest.map(|snapshot| {
         let facts = Facts {
             data_at: snapshot.started,
+            has_leases: true,
+            revision: 900_000,
+            member_ids: vec![1, 2, 3],
             ..Facts::default()
         };
         (
@@ -374,7 +378,7 @@ fn missing_snapshots() {
         snapshot_of(account, "snap-main-b-22-06-00").state = SnapshotState::Pending;
     }), @"snapshot_missing main/b");
     let events = audit_after(|account| remove_since(account, "vol-events", "22T06:00"));
-    assert_eq!((events.worst, events.findings.len()), ("warning", 3));
+    assert_eq!((events.worst, events.findings.len()), ("warning", 1));
 
     // These changes explain it.
     let changes: [Change; 5] = [
@@ -440,7 +444,7 @@ fn wrong_volumes() {
     }), @"");
 
     assert_snapshot!(found(add_copy), @"volume_duplicated main/a");
-    assert_snapshot!(found(|account| untag(account, "vol-main-a", ROLE_MASTER)), @"volume_not_targeted main/a, volume_tag_wrong main/a");
+    assert_snapshot!(found(|account| untag(account, "vol-main-a", ROLE_MASTER)), @"volume_not_targeted main/a");
     assert_snapshot!(found(|account| untag(account, "vol-main-a", NAME)), @"volume_tag_wrong main/a");
     assert_snapshot!(found(|account| untag(account, "vol-main-a", CLUSTER)), @"volume_tag_wrong main/a");
     assert_snapshot!(found(|account| tag(account, "vol-main-a", "kubernetes.io/cluster/x", "owned")), @"volume_tag_wrong main/a");
@@ -568,6 +572,232 @@ fn problems_of_the_running_etcd() {
     let data_at = |at: &str| found(|account| facts(account, "b").data_at = time(at));
     assert_snapshot!(data_at("22T05:30"), @"");
     assert_snapshot!(data_at("22T05:29"), @"etcd_warning main/b");
+    // Without Leases, that is only the last creation of an object.
+    assert_snapshot!(found(|account| {
+        facts(account, "b").data_at = time("10T00:00");
+        facts(account, "b").has_leases = false;
+    }), @"");
+    // Each member has another size.
+    assert_snapshot!(found(|account| {
+        facts(account, "a").size_bytes = 1900 << 20;
+        facts(account, "b").size_bytes = 2000 << 20;
+    }), @"etcd_warning");
+}
+
+#[test]
+fn a_member_that_lacks_changes_is_named() {
+    // How much later than the others the snapshot of b was taken, how much later its data is, and its revision.
+    for (taken, data, revision, expected) in [
+        (2, 2, 899_996, "etcd_warning main/b"),
+        (7, 0, 899_996, "etcd_warning main/b"),
+        // It is cut off, but one of its Leases has a time in the future.
+        (-14, 0, 102, "etcd_warning main/b"),
+        // The changes are on their way, or were made after its snapshot.
+        (2, 0, 899_996, ""),
+        (-14, -14, 899_000, ""),
+        (7, 7, 900_100, ""),
+    ] {
+        let found = found(|account| {
+            snapshot_of(account, "snap-main-b-22-06-30").started +=
+                SignedDuration::from_secs(taken);
+            facts(account, "b").data_at += SignedDuration::from_secs(data);
+            facts(account, "b").revision = revision;
+        });
+        assert_eq!(found, expected, "{taken} {data} {revision}");
+    }
+    // The revisions of another etcd say nothing.
+    assert_snapshot!(found(|account| {
+        facts(account, "b").revision = 102;
+        facts(account, "b").member_ids = vec![7];
+    }), @"");
+}
+
+#[test]
+fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
+    let faulty = |members: &str| {
+        text("a,b,c", |account| {
+            for member in members.split(',') {
+                facts(account, member).fault = Some(Fault::Corrupt);
+            }
+        })
+    };
+    let one = faulty("b");
+    assert!(
+        one.starts_with("WARNING etcd_warning: main/b of k8s has a faulty copy"),
+        "{one}"
+    );
+    assert!(
+        one.contains("delete-tags --region eu-west-2 --resources vol-main-b"),
+        "{one}"
+    );
+    let two = faulty("b,c");
+    assert!(
+        two.contains("The same applies to main/c.") && !two.contains("delete-tags"),
+        "{two}"
+    );
+}
+
+/// The audit of a cluster with these backups of kops, and the spec of `main`.
+fn with_kops(backups: &[(&str, Option<&Verdict>)], main: &str, change: Change) -> Audit {
+    let mut account = healthy("a");
+    change(&mut account);
+    let mut files = BTreeSet::from([CREATED.to_owned(), SPEC.to_owned()]);
+    for (at, verdict) in backups {
+        let name = format!("{}-000042", time(at));
+        files.insert(format!("{name}/_etcd_backup.meta"));
+        let known = verdict.map(|verdict| (BackupId::Kops(name.into()), verdict.clone()));
+        records(&mut account).verdicts.extend(known);
+    }
+    let settings = Settings::read(&|_| None).unwrap();
+    let mut context = Context::new(&settings, &COMMANDS, time(NOW), &account);
+    let store = &mut context.clusters.get_mut(&"k8s".into()).unwrap().state_store;
+    store.folders.push(folder(files));
+    store.spec = Spec::parse(&format!("spec: {{etcdClusters: [{{name: main, {main}}}]}}"));
+    assert!(store.spec.is_some());
+    Audit::new(&context, checks::findings(&context))
+}
+
+#[test]
+fn backups_of_kops_only_look_fresh_if_they_may_be_good() {
+    let good = Some(&Verdict::Good(Facts::default()));
+    let cut = Some(&Verdict::Damaged("It is cut off.".to_owned()));
+    for (backups, kinds, latest) in [
+        (
+            [("22T06:45", good), ("22T07:15", None), ("29T07:15", None)],
+            "",
+            "22T07:15",
+        ),
+        (
+            [("22T06:15", good), ("22T06:45", cut), ("22T07:15", None)],
+            "",
+            "22T07:15",
+        ),
+        (
+            [("21T06:45", good), ("22T06:45", cut), ("22T07:15", None)],
+            "etcd_warning",
+            "22T06:30",
+        ),
+    ] {
+        let audit = with_kops(&backups, "", |_| {});
+        let found = audit.findings.iter().map(|one| <&str>::from(one.kind));
+        assert_eq!(String::from_iter(found), kinds, "{backups:?}");
+        assert_eq!(audit.clusters[0].latest_backup, Some(time(latest)));
+    }
+}
+
+#[test]
+fn the_spec_has_the_quota() {
+    let raised = "manager: {env: [{name: ETCD_QUOTA_BACKEND_BYTES, value: '8589934592'}]}";
+    for (main, worst) in [("", "warning"), (raised, "ok")] {
+        let large: Change = |account| facts(account, "a").size_bytes = 5 << 29;
+        assert_eq!(with_kops(&[("22T07:15", None)], main, large).worst, worst);
+    }
+}
+
+#[test]
+fn a_restore_from_an_old_backup_is_no_finding() {
+    let passes_over = |account: &mut Account| {
+        let mut old = plan("19T06:00");
+        old.warnings = vec![Warning::PassedOver(old.backup.at, Default::default())];
+        check(account).outcome = Ok(old);
+    };
+    assert_snapshot!(found(passes_over), @"not_restorable");
+    for (at, expected) in [("22T06:50", ""), ("20T06:50", "not_restorable")] {
+        let by_stack = found(|account| {
+            passes_over(account);
+            restored(account, &[(Stage::Done, at)]);
+        });
+        let by_command = found(|account| {
+            passes_over(account);
+            for volume in &mut account.volumes {
+                (volume.is_from_snapshot, volume.created) = (true, time(at));
+            }
+        });
+        assert_eq!([by_stack, by_command], [expected; 2]);
+    }
+}
+
+#[test]
+fn a_key_that_may_not_be_used_is_critical_although_there_is_a_plan() {
+    let audit = audit_after(|account| {
+        let error = etcd_backup_core::error::AwsError::lasting("kms:Decrypt", "denied");
+        let plan = check(account).outcome.as_mut().unwrap();
+        plan.warnings = vec![Warning::KeyUnusable("key-1".to_owned(), error)];
+    });
+    assert_eq!(audit.worst, "critical");
+    assert_eq!(audit.clusters[0].restorable, Some(false));
+    assert!(audit.findings[0].message.contains("key-1 can't be read"));
+}
+
+#[test]
+fn masters_are_enough_to_miss_a_cluster() {
+    assert_snapshot!(found(|account| {
+        account.with_masters.insert("k8s".into());
+        account.volumes.clear();
+        account.snapshots.clear();
+        has_no_backup(account);
+    }), @"volume_missing");
+}
+
+#[test]
+fn one_cause_is_one_finding() {
+    fn all(account: &mut Account, change: fn(&mut Volume)) {
+        account.volumes.iter_mut().for_each(change);
+    }
+    let cases: [(Change, &str); 8] = [
+        (
+            |account| remove_since(account, "vol", "19T00:00"),
+            "snapshot_missing",
+        ),
+        (
+            |account| lose(account, &["vol-main-b", "vol-events-b"]),
+            "volume_missing",
+        ),
+        (
+            |account| all(account, |one| drop(one.tags.remove(NAME))),
+            "volume_tag_wrong",
+        ),
+        (
+            |account| {
+                all(account, |one| {
+                    one.attachment.as_mut().unwrap().delete_on_termination = true
+                })
+            },
+            "volume_would_be_deleted",
+        ),
+        (
+            |account| {
+                account.policies.ours[0].state = "ERROR".to_owned();
+                remove_since(account, "vol", "19T00:00");
+            },
+            "policy_missing",
+        ),
+        (
+            |account| {
+                all(account, |one| drop(one.tags.remove(ROLE_MASTER)));
+                remove_since(account, "vol", "19T00:00");
+            },
+            "volume_not_targeted",
+        ),
+        (
+            |account| {
+                remove_before(account, "vol-main-a", SCHEDULE_NAME, "20T00:00");
+                remove_before(account, "vol-main-a", HOURLY_SCHEDULE_NAME, "22T00:00");
+            },
+            "retention_wrong main/a",
+        ),
+        // These have two.
+        (
+            |account| {
+                untag(account, "vol-main-a", ROLE_MASTER);
+                remove_since(account, "vol-main", "22T00:00");
+            },
+            "snapshot_missing main, volume_not_targeted main/a",
+        ),
+    ];
+    for (change, expected) in cases {
+        assert_eq!(found(change), expected);
+    }
 }
 
 #[test]
@@ -640,14 +870,19 @@ fn with_files(lost: &str, files: &[&str]) -> Vec<Finding> {
     for member in lost.split(',') {
         cluster.etcd.volumes.remove(&MemberKey::new("main", member));
     }
-    cluster.state_store.folders.push(Folder {
+    let files = files.iter().map(|file| (*file).to_owned());
+    cluster.state_store.folders.push(folder(files.collect()));
+    checks::findings(&context)
+}
+
+fn folder(files: BTreeSet<String>) -> Folder {
+    Folder {
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),
         location: S3Folder::parse("s3://store/k8s/backups/etcd/main").unwrap(),
-        files: files.iter().map(|file| (*file).to_owned()).collect(),
+        files,
         expirations: BTreeMap::new(),
-    });
-    checks::findings(&context)
+    }
 }
 
 #[test]
@@ -669,8 +904,8 @@ fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
 fn old_backups_of_kops_do_not_hide_the_advice_to_restore() {
     let backup = "2026-11-20T07:15:00Z-000042/_etcd_backup.meta";
     let findings = with_files("a,b", &[backup, CREATED, SPEC]);
-    assert_eq!(findings[0].kind, finding::Kind::StateStoreUnsafe);
-    assert!(findings[1].next_step.starts_with("Restore the cluster."));
+    assert_eq!(findings.len(), 1);
+    assert!(findings[0].next_step.contains("\nRestore the cluster."));
 }
 
 #[test]
@@ -746,8 +981,7 @@ fn advice_on_lost_volumes() {
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @r#"
-    CRITICAL volume_missing: main/b of k8s has no volume.
-    CRITICAL volume_missing: main/d of k8s has no volume.
+    CRITICAL volume_missing: main/b of k8s has no volume. The same applies to main/d.
 
     What to do:
     1. Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:
@@ -759,26 +993,30 @@ fn advice_on_lost_volumes() {
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @r#"
-    CRITICAL volume_missing: events/c of k8s has no volume.
-    CRITICAL volume_missing: main/b of k8s has no volume.
-    CRITICAL volume_missing: main/c of k8s has no volume.
+    CRITICAL volume_missing: main/b of k8s has no volume. The same applies to main/c, events/c.
 
     What to do:
-    1. Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
+    1. Lock the last backup for 90 days, so that neither DLM nor a person deletes it:
+    aws ec2 lock-snapshot --region eu-west-2 --snapshot-id snap-main-c-22-06-30 --lock-mode governance --lock-duration 90
+    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| lose(account, &["vol-main"])), @r#"
     CRITICAL volume_missing: The etcd cluster main of k8s has no volumes.
 
     What to do:
-    1. Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
+    1. Lock the last backup for 90 days, so that neither DLM nor a person deletes it:
+    aws ec2 lock-snapshot --region eu-west-2 --snapshot-id snap-main-a-22-06-30 --lock-mode governance --lock-duration 90
+    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol"])), @r#"
     CRITICAL volume_missing: k8s has no etcd volumes any more. It has 120 backups, the latest from 2026-11-22 06:30 UTC.
 
     What to do:
-    1. Restore the cluster, unless it was deleted on purpose (then this finding ends 4 days after the last snapshot). Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
+    1. Lock the last backup for 90 days, so that neither DLM nor a person deletes it:
+    aws ec2 lock-snapshot --region eu-west-2 --snapshot-id snap-main-c-22-06-30 --lock-mode governance --lock-duration 90
+    Restore the cluster, unless it was deleted on purpose (then this finding ends 4 days after the last snapshot). Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a,b,c", |account| volume_of(account, "vol-main-b").state = VolumeState::Error), @r#"
@@ -823,11 +1061,11 @@ fn advice_on_wrong_tags() {
     "#);
     assert_snapshot!(text("a,b,c", |account| untag(account, "vol-main-a", ROLE_MASTER)), @r#"
     CRITICAL volume_not_targeted: DLM takes no snapshots of vol-main-a (main/a of k8s), because it lacks the tag k8s.io/role/master=1.
-    WARNING volume_tag_wrong: Masters or kops may not find vol-main-a (main/a of k8s): the tag k8s.io/role/master is missing.
 
     What to do:
-    1. Correct the volume's tags:
+    1. Add the tag again. If it vanishes again, look for DeleteTags calls in CloudTrail:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"k8s.io/role/master","Value":"1"}]'
+    2. If a cluster has no backups on purpose, add the tag etcd-backup=off to its etcd volumes, with kops's cloudLabels.
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         tag(account, "vol-main-a", "k8s.io/etcd/main", "a");
@@ -854,28 +1092,27 @@ fn advice_on_wrong_tags() {
         tag(account, "vol-main-a", "k8s.io/etcd/main", "a");
         remove_since(account, "vol-main-a", "22T06:00");
     }), @r#"
-    CRITICAL snapshot_missing: main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
-    WARNING volume_tag_wrong: Masters or kops may not find vol-main-a (main/a of k8s): the tag k8s.io/etcd/main is "a" instead of "a/a,b,c".
+    CRITICAL volume_tag_wrong: Masters or kops may not find vol-main-a (main/a of k8s): the tag k8s.io/etcd/main is "a" instead of "a/a,b,c". So main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
 
     What to do:
-    1. Correct the tags of k8s's volumes (see volume_tag_wrong). DLM copies them to the snapshots, and a restore can't find these.
-    2. Correct the volume's tags:
+    1. Correct the volume's tags:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"k8s.io/etcd/main","Value":"a/a,b,c"}]'
+    Take snapshots of k8s now:
+    etcd-backup backup k8s --region eu-west-2
     "#);
 }
 
 #[test]
 fn advice_on_backups() {
     assert_snapshot!(text("a,b,c", |account| remove_since(account, "vol-main", "22T06:00")), @r#"
-    CRITICAL snapshot_missing: main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
-    CRITICAL snapshot_missing: main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
-    CRITICAL snapshot_missing: main/c of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
+    CRITICAL snapshot_missing: main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC. The same applies to main/b, main/c.
 
     What to do:
     1. Take snapshots of k8s now:
     etcd-backup backup k8s --region eu-west-2
     Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:
     aws dlm get-lifecycle-policy --region eu-west-2 --policy-id policy-1
+    2. If a cluster has no backups on purpose, add the tag etcd-backup=off to its etcd volumes, with kops's cloudLabels.
     "#);
     assert_snapshot!(text("a", |account| remove_before(account, "vol-main-a", HOURLY_SCHEDULE_NAME, "22T00:00")), @r#"
     WARNING retention_wrong: 17 of the last 24 runs of the schedule "Hourly etcd snapshots" left no snapshot of vol-main-a (main/a of k8s).

@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-pub use self::choice::{Backups, Doubt, Next, TAKEN_TOGETHER};
+pub use self::choice::{Backups, COMPARED_WITHIN, Doubt, Next, TAKEN_TOGETHER};
 use crate::cluster::{Cluster, Snapshot, SnapshotState};
 use crate::folder::Folder;
 use crate::ids::{BackupId, VolumeId};

@@ -25,7 +25,6 @@ const NAMED_MAX: usize = 3;
 
 pub fn snapshot_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
     let (name, run) = (&cluster.name, context.due_run);
-    let next_step = take_snapshots(context, cluster);
     let mut findings = Vec::new();
     for (key, volumes) in &cluster.etcd.volumes {
         let snapshots = cluster.etcd.snapshots.get(key).into_iter().flatten();
@@ -40,8 +39,13 @@ pub fn snapshot_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Find
         };
         let run = utc(run);
         let message = format!("{key} of {name} has no snapshot since the run of {run}. {latest}");
-        let finding = Finding::new(Kind::SnapshotMissing, message, &next_step);
-        let finding = finding.of_volume(volumes[0]);
+        let effect_of = explanation(context, volumes[0]);
+        let next_step = take_snapshots(context, name, effect_of);
+        let finding = Finding::new(Kind::SnapshotMissing, message, next_step);
+        let finding = Finding {
+            effect_of,
+            ..finding.of_volume(volumes[0]).with_cause("run")
+        };
         findings.push(if key.is_main() {
             finding
         } else {
@@ -69,36 +73,50 @@ fn is_explained(
     last_change > run || has_other_schedule && gap <= GAP_AFTER_POLICY_CHANGE
 }
 
-fn take_snapshots(context: &Context, cluster: &ClusterBackups) -> String {
-    let (name, apply) = (&cluster.name, context.commands.converge_and_apply());
-    if cluster.volumes().any(has_wrong_tags) {
-        return format!(
-            "Correct the tags of {name}'s volumes (see volume_tag_wrong). DLM copies them to the snapshots, and a restore \
-             can't find these."
-        );
+/// The kind of the finding that says why a volume has no new snapshot. `None` if DLM has failed.
+fn explanation(context: &Context, volume: &Volume) -> Option<Kind> {
+    let policy = other_policy(context).or(context.account.policy());
+    let mut taken = context
+        .policy_snapshots
+        .get(&volume.id)
+        .into_iter()
+        .flatten();
+    if !context.settings.targets(&volume.tags) {
+        Some(Kind::VolumeNotTargeted)
+    } else if policy.is_none_or(|policy| policy.state != ENABLED) {
+        Some(Kind::PolicyMissing)
+    } else if has_wrong_tags(volume) {
+        // DLM copies the tags, and nobody finds such snapshots.
+        Some(Kind::VolumeTagWrong)
+    } else {
+        let is_new = |one: &&Snapshot| (context.due_run..=context.now).contains(&one.started);
+        taken
+            .any(|one| one.state == SnapshotState::Completed && is_new(one))
+            .then_some(Kind::SnapshotTagWrong)
     }
-    let cause = match other_policy(context).or(context.account.policy()) {
-        Some(policy) if policy.state == ENABLED => format!(
-            "Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:\n{}",
+}
+
+fn take_snapshots(context: &Context, name: &ClusterName, explanation: Option<Kind>) -> String {
+    let backup = context.command(Action::Backup, name);
+    match (
+        explanation,
+        other_policy(context).or(context.account.policy()),
+    ) {
+        (None, Some(policy)) => format!(
+            "Take snapshots of {name} now:\n{backup}\nThen find out why DLM failed. Look for its CreateSnapshot calls in \
+             CloudTrail, and at the policy:\n{}",
             context
                 .commands
                 .aws("dlm get-lifecycle-policy")
                 .option("--policy-id", &policy.id)
         ),
-        _ => format!("Then create or enable the DLM policy:\n{apply}"),
-    };
-    format!(
-        "Take snapshots of {name} now:\n{}\n{cause}",
-        context.command(Action::Backup, name)
-    )
+        _ => format!("Take snapshots of {name} now:\n{backup}"),
+    }
 }
 
 /// Only judges volumes that have existed for long enough, with the same DLM policy and without a restore.
-pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let Some(policy) = context.account.adopted_policy() else {
-        return findings;
-    };
+pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
+    let policy = context.account.adopted_policy()?;
     for schedule in &context.schedules {
         let count = schedule.retain_count;
         let first_run = Some(schedule.first_kept_run(context.now));
@@ -111,8 +129,13 @@ pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Vec<Findi
         for volume in old {
             let snapshots = context.policy_snapshots.get(&volume.id);
             let snapshots = snapshots.into_iter().flatten();
+            // Otherwise snapshot_missing or volume_not_targeted says why.
+            let gets_snapshots = context.settings.targets(&volume.tags)
+                && snapshots.clone().any(|one| {
+                    one.state == SnapshotState::Completed && one.started >= context.due_run
+                });
             let missing = count - runs_with_snapshot(schedule, context.now, snapshots);
-            if missing * 4 > count {
+            if gets_snapshots && missing * 4 > count {
                 most_missing = most_missing.max(missing);
                 volumes.push(volume);
             }
@@ -130,11 +153,11 @@ pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Vec<Findi
         let finding = Finding::new(Kind::RetentionWrong, message, next_step);
         match volumes[..] {
             [] => {}
-            [volume] => findings.push(finding.of_volume(volume)),
-            _ => findings.push(finding.of_cluster(&cluster.name)),
+            [volume] => return Some(finding.of_volume(volume)),
+            _ => return Some(finding.of_cluster(&cluster.name)),
         }
     }
-    findings
+    None
 }
 
 /// Checks the latest snapshot that our schedules took of each volume. Other schedules may add other tags.

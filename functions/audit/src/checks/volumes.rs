@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::{Backup, Verdict};
+use etcd_backup_core::backup::{Backup, Source, Verdict};
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState};
 use etcd_backup_core::command::Command;
 use etcd_backup_core::corrections::{
@@ -14,6 +14,7 @@ use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::{Tags, owner};
 use etcd_backup_core::text::NO_KOPS;
 use itertools::Itertools;
+use jiff::Timestamp;
 
 use super::described;
 use crate::ClusterSummary;
@@ -48,15 +49,22 @@ pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
         let etcd_cluster = &loss.etcd_cluster;
         if cluster.volumes_of(etcd_cluster.as_str()).is_empty() {
             let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
-            findings.push(finding(message).of_etcd_cluster(etcd_cluster));
+            findings.push(
+                finding(message)
+                    .of_etcd_cluster(etcd_cluster)
+                    .with_cause("all"),
+            );
             continue;
         }
         for key in &loss.members {
-            let message = match etcd.volumes.get(key).map(|failed| &failed[0].id) {
-                Some(id) => format!("{id}, the volume of {key} of {name}, has failed."),
-                None => format!("{key} of {name} has no volume."),
+            let (cause, message) = match etcd.volumes.get(key).map(|failed| &failed[0].id) {
+                Some(id) => (
+                    "failed",
+                    format!("{id}, the volume of {key} of {name}, has failed."),
+                ),
+                None => ("gone", format!("{key} of {name} has no volume.")),
             };
-            findings.push(finding(message).of_member(key));
+            findings.push(finding(message).of_member(key).with_cause(cause));
         }
     }
     findings
@@ -78,10 +86,13 @@ fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
     let mut existing = context.account.volumes.iter();
     let is_lost = volumes.iter().all(|volume| volume.created > latest.started)
         && !existing.any(|volume| volume.id == latest.volume_id)
-        && cluster.restored_at() < Some(latest.started);
+        && cluster.restored_at() < Some(latest.started)
+        // Then not_restorable says more.
+        && cluster.doubt().is_none();
     is_lost.then(|| {
         format!(
-            "All volumes of {MAIN} of {} are new, and those with the data are gone. The latest snapshot is from {}.",
+            "All volumes of {MAIN} of {} are new, and those with the data are gone. The latest snapshot is from {}. If \
+             the cluster was made again on purpose, this finding ends when a check has read a new snapshot.",
             cluster.name,
             utc(latest.started)
         )
@@ -111,16 +122,50 @@ fn appears_blank(cluster: &ClusterBackups, volume: &Volume, snapshots: &[&Snapsh
 /// What to do if an etcd cluster has lost most of its volumes.
 fn restore(context: &Context, cluster: &ClusterBackups) -> String {
     let name = &cluster.name;
+    // Only if main has lost its data, its snapshots are all that is left.
+    let mut losses = cluster.losses().into_iter();
+    let has_main =
+        losses.len() > 0 && losses.all(|loss| loss.has_quorum || !loss.etcd_cluster.is_main());
+    let until = cluster.doubt().and_then(|doubt| doubt.earlier.as_ref());
+    let until = until.map_or(context.now, |earlier| earlier.at);
+    let keep = keep_snapshot(context, cluster, until).filter(|_| !has_main);
     let unless = if cluster.etcd.volumes.is_empty() {
         ", unless it was deleted on purpose (then this finding ends 4 days after the last snapshot)"
     } else {
         ""
     };
     format!(
-        "Restore the cluster{unless}. Until that is done, {NO_KOPS}, because they would create blank volumes. First see what a \
+        "{}Restore the cluster{unless}. Until that is done, {NO_KOPS}, because they would create blank volumes. First see what a \
          restore would do:\n{}",
+        keep.unwrap_or_default(),
         context.command(Action::Plan, name)
     )
+}
+
+/// Lines on how to protect the newest snapshot from this time or before, and the newest that is known to be good.
+pub fn keep_snapshot(
+    context: &Context,
+    cluster: &ClusterBackups,
+    until: Timestamp,
+) -> Option<String> {
+    let mut snapshots = cluster.backups(context.now);
+    snapshots.retain(|backup| backup.source != Source::StateStore && backup.at <= until);
+    let good = snapshots
+        .iter()
+        .filter(|one| cluster.verdict(&one.id).is_some());
+    let newest = snapshots.iter().max_by_key(|one| one.at)?;
+    let kept = good.max_by_key(|one| one.at).into_iter().chain([newest]);
+    let mut locks = kept.dedup().map(|Backup { id, .. }| {
+        let lock = context
+            .commands
+            .aws("ec2 lock-snapshot")
+            .option("--snapshot-id", id);
+        lock.words("--lock-mode governance --lock-duration 90")
+    });
+    Some(format!(
+        "Lock the last backup for 90 days, so that neither DLM nor a person deletes it:\n{}\n",
+        locks.join("\n")
+    ))
 }
 
 /// What to do if most volumes of each etcd cluster are left, so that etcd still works.
@@ -160,7 +205,7 @@ fn create_blank_volumes(context: &Context, cluster: &ClusterBackups, losses: &[L
 }
 
 /// The command after which masters, kops and DLM don't find a volume any more.
-fn remove_from_cluster(context: &Context, volume: &Volume) -> Command {
+pub fn remove_from_cluster(context: &Context, volume: &Volume) -> Command {
     delete_tags(
         context.commands,
         &volume.id,
@@ -182,7 +227,8 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
         "Change that:\n{}",
         keep_volume(context.commands, attachment)
     );
-    Some(Finding::new(Kind::VolumeWouldBeDeleted, message, next_step).of_volume(volume))
+    let finding = Finding::new(Kind::VolumeWouldBeDeleted, message, next_step);
+    Some(finding.of_volume(volume).with_cause("attachment"))
 }
 
 pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
@@ -216,7 +262,12 @@ pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Fin
             next_step += &format!("\nTo keep {}:\n{}", kept.id, commands.join(" && "));
         }
         let finding = Finding::new(Kind::VolumeDuplicated, message, next_step);
-        findings.push(finding.of_cluster(&cluster.name).of_member(key));
+        findings.push(
+            finding
+                .of_cluster(&cluster.name)
+                .of_member(key)
+                .with_cause("copy"),
+        );
     }
     findings
 }
@@ -232,22 +283,31 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
         described(volume),
         names.join(" or ")
     );
-    // kops removes tags that it doesn't write itself.
-    let others = tags_of_others(context, volume);
-    let is_usual = |(key, value): &&(String, String)| {
-        let mut tags = others.iter();
-        tags.any(|tags| tags.get(key) == Some(value))
-    };
-    let next_step = match context.settings.neutral_target_tags().find(is_usual) {
+    let next_step = match lost_target_tag(context, volume) {
         Some(tag) => {
             let command = create_tags(context.commands, [&volume.id], &[tag.clone()].into());
-            format!("Correct the volume's tags:\n{command}")
+            format!(
+                "Add the tag again. If it vanishes again, look for DeleteTags calls in CloudTrail:\n{command}"
+            )
         }
         None => {
             "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".to_owned()
         }
     };
-    Some(Finding::new(Kind::VolumeNotTargeted, message, next_step).of_volume(volume))
+    let finding = Finding::new(Kind::VolumeNotTargeted, message, next_step);
+    Some(finding.of_volume(volume).with_cause("tag"))
+}
+
+/// A target tag that the cluster's other volumes have, or that this one had. kops would remove any other.
+fn lost_target_tag<'a>(context: &'a Context, volume: &Volume) -> Option<&'a (String, String)> {
+    if context.settings.targets(&volume.tags) {
+        return None;
+    }
+    let mut usual = tags_of_others(context, volume);
+    let snapshots = context.policy_snapshots.get(&volume.id);
+    usual.extend(snapshots.into_iter().flatten().map(|one| &*one.tags));
+    let mut targets = context.settings.neutral_target_tags();
+    targets.find(|(key, value)| usual.iter().any(|tags| tags.get(key) == Some(value)))
 }
 
 /// The tags of the cluster's other etcd volumes.
@@ -260,7 +320,10 @@ fn tags_of_others<'a>(context: &'a Context, volume: &Volume) -> Vec<&'a Tags> {
 
 pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let others = tags_of_others(context, volume);
-    let wrong = WrongTags::find(&volume.tags, others)?;
+    // volume_not_targeted has reported that one.
+    let mut tags = volume.tags.clone();
+    tags.extend(lost_target_tag(context, volume).cloned());
+    let wrong = WrongTags::find(&tags, others)?;
     let (problem, next_step) = (
         wrong.problem(),
         wrong.next_step(&volume.id, context.commands),
@@ -269,5 +332,6 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
         "Masters or kops may not find {}: {problem}.",
         described(volume)
     );
-    Some(Finding::new(Kind::VolumeTagWrong, message, next_step).of_volume(volume))
+    let finding = Finding::new(Kind::VolumeTagWrong, message, next_step);
+    Some(finding.of_volume(volume).with_cause(problem))
 }

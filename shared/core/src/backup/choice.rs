@@ -8,7 +8,7 @@ use super::{Backup, Facts, Source, Unusable, Verdict};
 use crate::ids::BackupId;
 
 /// A backup is compared with those from this time before it.
-const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
+pub const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// A faulty copy loses against a sound one that is at most this much older.
 const SOUND_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// Snapshots of different volumes within this time are from the same run.
@@ -95,11 +95,13 @@ impl Backups {
             return Next::Nothing;
         };
         if winner.1.fault.is_some() {
-            let mut sound = candidates;
-            sound.retain(|(_, facts)| {
-                facts.fault.is_none() && facts.data_at + SOUND_WITHIN >= winner.1.data_at
-            });
-            winner = with_newest_data(&sound).unwrap_or(winner);
+            // The clock of any one member may be wrong, so the times don't choose among the sound ones.
+            let time = |copies: &[Candidate]| copies.iter().map(|(_, facts)| facts.data_at).max();
+            let mut sound = candidates.clone();
+            sound.retain(|(_, facts)| facts.fault.is_none());
+            if time(&sound).map(|at| at + SOUND_WITHIN) >= time(&candidates) {
+                winner = with_newest_data(&sound).unwrap_or(winner);
+            }
         }
         Next::Take(winner.0, winner.1)
     }

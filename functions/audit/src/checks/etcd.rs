@@ -1,0 +1,220 @@
+//! What the newest backups show of the running etcd.
+
+use etcd_backup_core::backup::{Backup, Facts, Verdict};
+use etcd_backup_core::cluster::Snapshot;
+use etcd_backup_core::command::Command;
+use etcd_backup_core::event::Action;
+use etcd_backup_core::ids::{MAIN, MemberKey};
+use etcd_backup_core::problem::Problem;
+use etcd_backup_core::schedule::utc;
+use etcd_backup_core::text::shown;
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+
+use super::volumes::remove_from_cluster;
+use crate::account::Context;
+use crate::cluster::ClusterBackups;
+use crate::finding::{Finding, Kind};
+
+/// A member's Leases may be older than those of the others by this time.
+const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
+/// A sound member has each change of the others after this time.
+const REPLICATED_WITHIN: SignedDuration = SignedDuration::from_secs(5);
+/// No Kubernetes cluster makes more changes.
+const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
+/// etcd's quota unless kops's spec has another one.
+const QUOTA_BYTES: u64 = 2 << 30;
+
+/// A good snapshot of a member's present volume.
+#[derive(Clone, Copy)]
+struct Read<'a> {
+    key: &'a MemberKey,
+    at: Timestamp,
+    facts: &'a Facts,
+}
+
+impl Read<'_> {
+    /// How old its data was when it was taken. Without Leases, that is unknown: an idle cluster looks old.
+    fn lag(&self) -> Option<SignedDuration> {
+        let lag = self.at.duration_since(self.facts.data_at);
+        self.facts.has_leases.then_some(lag)
+    }
+
+    /// Whether another member has more changes than can have been made since this snapshot.
+    fn is_behind(&self, other: &Self) -> bool {
+        let seconds = (other.at.duration_since(self.at) + REPLICATED_WITHIN).as_secs();
+        let has_gone_on = self.at >= other.at && self.facts.data_at > other.facts.data_at;
+        let seconds = u64::try_from(seconds).ok().filter(|_| !has_gone_on);
+        let possible = seconds.unwrap_or(0) * REVISIONS_PER_SECOND_MAX;
+        other.key != self.key
+            && other.facts.is_same_etcd(self.facts)
+            && other.facts.revision.saturating_sub(self.facts.revision) > possible
+    }
+}
+
+pub fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
+    let (name, mut all) = (&cluster.name, Vec::new());
+    for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
+        let snapshots = cluster.etcd.snapshots.get(key).into_iter().flatten();
+        let is_present = |snapshot: &&&Snapshot| snapshot.volume_id == volumes[0].id;
+        for backup in snapshots
+            .filter(is_present)
+            .map(|one| Backup::of_snapshot(one))
+        {
+            if let Some(Verdict::Good(facts)) = cluster.verdict(&backup.id) {
+                let at = backup.at;
+                all.push(Read { key, at, facts });
+            }
+        }
+    }
+    let newest = all.iter().copied().unique_by(|read| read.key).collect_vec();
+    let spec = cluster.state_store.spec.as_ref();
+    let quota_bytes = spec.and_then(|spec| spec.main()?.quota_bytes());
+    let mut findings = Vec::new();
+    for warning in problems_of_etcd(&newest, quota_bytes) {
+        let message = format!("etcd of {name}: {warning}");
+        let next_step = "Solve it before it stops etcd. The documentation has a section for each problem of etcd.";
+        findings.push(Finding::new(Kind::EtcdWarning, message, next_step));
+    }
+    for own in &newest {
+        let finding = cut_off(context, cluster, own, &newest);
+        let finding = finding.or_else(|| wrong_data(context, cluster, own, &all, &newest));
+        findings.extend(finding.map(|finding| finding.of_member(own.key)));
+    }
+    findings.extend(damaged_by_kops(cluster));
+    let findings = findings.into_iter();
+    findings.map(|finding| finding.of_cluster(name)).collect()
+}
+
+fn cut_off(
+    context: &Context,
+    cluster: &ClusterBackups,
+    own: &Read,
+    newest: &[Read],
+) -> Option<Finding> {
+    if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
+        return None;
+    }
+    let message = format!(
+        "{} of {} is cut off from the other members: its snapshot from {} has data from {}.",
+        own.key,
+        cluster.name,
+        utc(own.at),
+        utc(own.facts.data_at)
+    );
+    let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
+        None => "Find out why no master has attached its volume.".to_owned(),
+        Some(attachment) => format!(
+            "Look at the log of etcd on the master {}, /var/log/etcd.log. If you find no reason, replace the master. \
+             This deletes no volume:\n{}",
+            attachment.instance,
+            context.commands.terminate([&attachment.instance])
+        ),
+    };
+    Some(Finding::new(Kind::EtcdWarning, message, next_step))
+}
+
+/// Finds out whether a member's copy of the data is faulty, or lacks changes.
+fn wrong_data(
+    context: &Context,
+    cluster: &ClusterBackups,
+    own: &Read,
+    all: &[Read],
+    newest: &[Read],
+) -> Option<Finding> {
+    let (key, name, at) = (own.key, &cluster.name, utc(own.at));
+    let message = if let Some(fault) = own.facts.fault {
+        format!("{key} of {name} has a faulty copy of the data in its snapshot from {at}: {fault}.")
+    } else {
+        let other = all.iter().find(|other| own.is_behind(other))?;
+        format!(
+            "{key} of {name} has lost writes, or is cut off: its snapshot from {at} has the revision {}, but that of {} from {} \
+             has {}.",
+            own.facts.revision,
+            other.key,
+            utc(other.at),
+            other.facts.revision
+        )
+    };
+    let is_sound =
+        |read: &&Read| read.facts.fault.is_none() && !all.iter().any(|other| read.is_behind(other));
+    let members = cluster
+        .etcd
+        .members
+        .get(&key.etcd_cluster)
+        .map_or(0, |members| members.len());
+    // Without this member, the sound ones must still be a quorum.
+    if newest.iter().filter(is_sound).count() * 2 <= members {
+        let next_step = format!(
+            "Too few members are known to be sound to repair it. Check whether the API server lists all objects. If it doesn't, \
+             restore the cluster. First see what a restore would do:\n{}",
+            context.command(Action::Plan, name)
+        );
+        return Some(Finding::new(Kind::EtcdWarning, message, next_step).with_cause("data"));
+    }
+    let next_step = format!(
+        "Take the volume of {key} out of the cluster, so that the other members fill a new one. This deletes no data:\n{}\nThen \
+         follow the audit's advice for the missing volume:\n{}",
+        remove_from_cluster(context, cluster.etcd.volumes[key][0]),
+        context.commands.audit(Some(name))
+    );
+    Some(Finding::new(Kind::EtcdWarning, message, next_step))
+}
+
+fn damaged_by_kops(cluster: &ClusterBackups) -> Option<Finding> {
+    // If there is no good snapshot either, not_restorable lists them.
+    if let Err(Problem::NoBackup(_)) = cluster.check.as_ref()?.outcome {
+        return None;
+    }
+    let (backup, reason) = cluster.damaged_by_kops()?;
+    let message = format!(
+        "kops's backups of {} are damaged, so only snapshots can be restored. The check has found no good one of the last day. \
+         That of {}: {}",
+        cluster.name,
+        utc(backup.at),
+        shown(reason)
+    );
+    let next_step = format!(
+        "Check whether the masters' root volumes are full, and look for the reason in the log of etcd-manager:\n{}",
+        Command::new(
+            "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup"
+        )
+    );
+    Some(Finding::new(Kind::EtcdWarning, message, next_step).of_etcd_cluster(&MAIN.into()))
+}
+
+/// The problems of the whole etcd. Usually, all members show the same.
+fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<String> {
+    let (facts, mut problems) = (newest.iter().map(|read| read.facts), Vec::new());
+    let which = if quota_bytes.is_some() {
+        "its quota"
+    } else {
+        "etcd's default quota"
+    };
+    let quota_bytes = quota_bytes.unwrap_or(QUOTA_BYTES);
+    let size_bytes = facts
+        .clone()
+        .map(|facts| facts.size_bytes)
+        .max()
+        .unwrap_or(0);
+    if size_bytes > quota_bytes / 10 * 8 {
+        problems.push(format!(
+            "The database uses {} % of {which} of {} GiB. At the quota, etcd refuses all changes. See \"Free space in etcd\" in \
+             the documentation.",
+            size_bytes * 100 / quota_bytes,
+            (quota_bytes as f64 / f64::from(1 << 30) * 10.0).round() / 10.0
+        ));
+    }
+    if facts.clone().any(|facts| facts.is_volume_full) {
+        problems.push(
+            "The volume is full, so etcd stops at its next change. Enlarge the volume.".to_owned(),
+        );
+    }
+    let mut versions = facts.filter_map(|facts| facts.etcd_version.as_deref());
+    if let Some(version) = versions.find(|version| ["3.5.0", "3.5.1", "3.5.2"].contains(version)) {
+        problems.push(format!(
+            "etcd {version} can lose changes in a crash (etcd's issue 13766). Upgrade etcd."
+        ));
+    }
+    problems
+}
