@@ -160,11 +160,14 @@ def _padded(key: str, value: bytes, revisions: bytes, size: int) -> bytes | None
     return next((record for record in records if len(record) == size), None)
 
 
-def node(name: str, kubelet: str = "v1.34.3", is_master: bool = True, instance: str = "i-0123456789abcdef0") -> dict[str, bytes]:
-    """The key and the value of a Node."""
+def node(
+    name: str, kubelet: str = "v1.34.3", is_master: bool = True, instance: str = "i-0123456789abcdef0", in_tree: Iterable[str] = ()
+) -> dict[str, bytes]:
+    """The key and the value of a Node. `in_tree` are the volumes that are attached to it without CSI."""
     role = message((1, b"node-role.kubernetes.io/" + (b"control-plane" if is_master else b"node")), (2, b""))
     spec = message((3, f"aws:///eu-west-2a/{instance}".encode()))
-    status = message((7, message((7, kubelet.encode()))))
+    attached = [(10, message((1, f"kubernetes.io/aws-ebs/aws://eu-west-2a/{id}".encode()))) for id in in_tree]
+    status = message((7, message((7, kubelet.encode()))), *attached)
     return {f"/registry/minions/{name}": _object("v1", "Node", message((1, name.encode()), (11, role)), spec, status)}
 
 
@@ -177,6 +180,12 @@ def attached_volume(name: str, volume_id: str, node: str) -> dict[str, bytes]:
         f"/registry/persistentvolumes/{name}": _object("v1", "PersistentVolume", metadata, volume),
         f"/registry/volumeattachments/{name}": _object("storage.k8s.io/v1", "VolumeAttachment", metadata, attachment),
     }
+
+
+def volume_before_csi(name: str, volume_id: str) -> dict[str, bytes]:
+    """The key and the value of a PersistentVolume of Kubernetes's own driver for EBS."""
+    volume = message((2, message((2, message((1, f"aws://eu-west-2a/{volume_id}".encode()))))))
+    return {f"/registry/persistentvolumes/{name}": _object("v1", "PersistentVolume", message((1, name.encode())), volume)}
 
 
 def _object(version: str, kind: str, *parts: bytes) -> bytes:

@@ -12,6 +12,10 @@ def writes(aws):
     return [call for call in aws.calls if call.is_write and "DryRun" not in call.parameters]
 
 
+def calls_of(aws, operation):
+    return [call for call in aws.calls if call.operation == operation and "DryRun" not in call.parameters]
+
+
 def operations(aws):
     return [call.operation for call in aws.calls if "DryRun" not in call.parameters]
 
@@ -113,7 +117,7 @@ def stopped_at(aws, cluster, stage, **fields):
 
     def deny(call):
         is_for_masters = operation != "CreateTags" or "k8s.io/etcd/" in str(call.parameters.get("Tags"))
-        if call.operation == operation and is_for_masters and "DryRun" not in call.parameters:
+        if call.operation == operation and is_for_masters:
             seen.append(call)
             if len(seen) >= nth:
                 aws.fail("ec2", operation, code="UnauthorizedOperation", status=403)

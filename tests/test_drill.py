@@ -10,7 +10,7 @@ import pytest
 from conftest import SCHEDULED_EVENT
 from emulated_aws.ebs import hide_new_snapshots
 from images import database_in, put_on, volume_with
-from restore_helpers import ask, changes, plan, resources, work_on
+from restore_helpers import ask, calls_of, changes, plan, resources, work_on
 from restore_rules import run_commands
 from test_real_etcd import Member, free_port
 from test_restore_killed import Killer, recorded_restores, send
@@ -58,7 +58,7 @@ def test_a_drill_writes_reads_back_creates_and_deletes(aws):
     made = [operation for operation in changes(aws) if operation != "PutSnapshotBlock"]
     assert sorted(made) == sorted(2 * ["StartSnapshot", "CompleteSnapshot", "CreateVolume", "DeleteVolume", "DeleteSnapshot"])
     assert not [call for call in aws.calls if call.operation == "StartSnapshot" and call.parameters["Timeout"] != 10]
-    created = [call for call in aws.calls if call.operation == "CreateVolume"]
+    created = calls_of(aws, "CreateVolume")
     read = {call.parameters["SnapshotId"] for call in aws.calls[: created[0].number] if call.operation == "GetSnapshotBlock"}
     assert read & {call.parameters["SnapshotId"] for call in created}
 
@@ -165,7 +165,7 @@ def test_an_obstacle_reaches_the_alert_topic_with_the_words_of_aws(aws, obstacle
 def test_leftovers_come_with_commands_and_stop_further_drills(aws):
     cluster = deployed_cluster(aws)
     before = resources(aws)
-    deny(aws, "ec2:Delete*")
+    deny(aws, ["ec2:DeleteVolume", "ec2:DeleteSnapshot"])
     [warning] = ask(aws, cluster, "drill")["warnings"]
     assert "is not authorized to perform: ec2:Delete" in warning
     audit(aws)
@@ -208,7 +208,7 @@ def test_passing_errors_do_not_stop_a_drill(aws):
     before, answer = resources(aws), ask(aws, cluster, "drill")
     assert (answer["stage"], answer["problem"], answer["warnings"]) == ("done", None, [])
     assert resources(aws) == before
-    has_rate = ["VolumeInitializationRate" in call.parameters for call in aws.calls if call.operation == "CreateVolume"]
+    has_rate = ["VolumeInitializationRate" in call.parameters for call in calls_of(aws, "CreateVolume")]
     assert has_rate[0] and not has_rate[-1]
 
 

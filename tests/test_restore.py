@@ -3,7 +3,7 @@
 import pytest
 
 from images import read_file
-from restore_helpers import assert_all_is_encrypted, carry_out, group_of, plan, problem_of, restore_as_offered, writes
+from restore_helpers import assert_all_is_encrypted, calls_of, carry_out, group_of, plan, problem_of, restore_as_offered, writes
 from restore_rules import assert_runs_on, invoke_offered, volumes_of
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -127,7 +127,7 @@ def test_new_volumes_are_like_the_old_ones_and_get_their_tags(aws):
         "etcd-backup/replaced-by",
     }
     assert aws.ec2.tags[old]["etcd-backup/replaced-by"] == new
-    created = next(call.parameters for call in aws.calls if call.operation == "CreateVolume")
+    created = next(call.parameters for call in calls_of(aws, "CreateVolume"))
     assert created["VolumeInitializationRate"] == 300
     kind = ("VolumeType", "Size", "Iops", "Encrypted", "KmsKeyId")
     assert [created[name] for name in kind] == ["io2", 30, 500, True, "key-1"]
@@ -139,7 +139,7 @@ def test_the_iops_of_gp2_volumes_are_not_requested(aws):
     cluster = aws.cluster(masters=1, volume={"type": "gp2"})
     cluster.back_up()
     assert aws.plan_and_restore({"cluster": cluster.name})["stage"] == "done"
-    created = [call.parameters for call in aws.calls if call.operation == "CreateVolume"]
+    created = [call.parameters for call in calls_of(aws, "CreateVolume")]
     assert [(volume["VolumeType"], volume.get("Iops")) for volume in created] == [("gp2", None)] * 2
 
 

@@ -10,7 +10,7 @@ import re
 import pytest
 
 from function import FunctionError
-from restore_helpers import begin, plan
+from restore_helpers import begin, calls_of, plan
 from restore_rules import UNUSED, assert_runs_on, event_to_carry_out, volumes_of
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -85,7 +85,7 @@ def restore(aws, cluster, event, volumes_created):
     send(aws, cluster, event)
     answer = aws.finish_restore(cluster.name)
     assert (answer["stage"], answer["problem"]) == ("done", None)
-    created = {call.parameters["ClientToken"] for call in aws.calls if call.operation == "CreateVolume"}
+    created = {call.parameters["ClientToken"] for call in calls_of(aws, "CreateVolume")}
     assert len(created) == volumes_created
     assert not [id for id in volumes_of(answer).values() if UNUSED in aws.ec2.tags[id]]
     assert_runs_on(aws, cluster, volumes_of(answer))
@@ -125,7 +125,7 @@ def test_a_restore_that_replaces_another(aws):
     cluster.back_up()
     old = {*cluster.volumes.values()}
     first = begin(aws, cluster)
-    aws.wait(until=lambda: any(call.operation == "DeleteTags" and old & {*call.parameters["Resources"]} for call in aws.calls))
+    aws.wait(until=lambda: any(old & {*call.parameters["Resources"]} for call in calls_of(aws, "DeleteTags")))
     first.kill()
     event = event_to_carry_out(plan(aws, cluster))
     Killer(aws, cluster)

@@ -53,6 +53,9 @@ class Fault:
     def applies_to(self, call: Call) -> bool:
         if self.service not in ("*", call.service) or self.operation not in ("*", call.operation):
             return False
+        # A dry run only checks permissions.
+        if call.parameters.get("DryRun") and not (self.error and self.error.code == "UnauthorizedOperation"):
+            return False
         self.seen += 1
         return self.nth <= self.seen < self.nth + self.count
 
@@ -311,7 +314,9 @@ class EmulatedAws:
         self.calls.append(call)
         call.number = len(self.calls)
         self._act(call, "before")
-        for observe in self.before_each_call:
+        # Tests that wait for an operation mean the real one.
+        is_observed = not call.parameters.get("DryRun")
+        for observe in self.before_each_call if is_observed else []:
             observe(call)
         if not function.is_running():
             return
@@ -322,7 +327,7 @@ class EmulatedAws:
         self._act(call, "after")
         if not function.is_running():
             return
-        for observe in self.after_each_call:
+        for observe in self.after_each_call if is_observed else []:
             observe(call)
         if faults and not errors:
             call.request.close_connection()
@@ -341,6 +346,8 @@ class EmulatedAws:
                 s3.check_region(self, call)
             if permissions:
                 permissions.check(self, call)
+            if call.service == "ec2" and call.parameters.get("DryRun"):
+                raise AwsError("DryRunOperation", "Request would have succeeded, but DryRun flag is set.", 412)
             if operation := OPERATIONS.get(call.name):
                 result = operation(self, call)
                 return result if isinstance(result, Answer) else answer_of(call, result)

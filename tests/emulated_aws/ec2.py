@@ -1,6 +1,7 @@
 """The parts of EC2 in which moto differs from the real EC2: volumes, snapshots, tags and instances."""
 
 import re
+from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -164,7 +165,11 @@ def _not_found(id: str) -> AwsError:
 
 
 def describe_volumes(aws: "EmulatedAws", call: Call) -> Item:
-    return _select(aws, call, "Volumes", aws.shown("volumes"))
+    # The cluster in the fixtures has a PersistentVolume. Its volume has no tags, so it is only found by its id.
+    of_fixtures = {"VolumeId": "vol-0123456789abcdef0", "State": "available", "CreateTime": aws.now, "Tags": []}
+    of_fixtures |= {"AvailabilityZone": f"{aws.region}a", "Size": 5, "VolumeType": "gp3"}
+    is_by_id = any(requested["Name"] == "volume-id" for requested in call.parameters.get("Filters", []))
+    return _select(aws, call, "Volumes", aws.shown("volumes") + [of_fixtures] * is_by_id)
 
 
 def describe_snapshots(aws: "EmulatedAws", call: Call) -> Item:
@@ -277,9 +282,23 @@ def delete_snapshot(aws: "EmulatedAws", call: Call) -> Item:
     id = call.parameters["SnapshotId"]
     if id not in aws.ec2.snapshots:
         raise _not_found(id)
+    if is_locked(aws, aws.ec2.snapshots[id]):
+        raise AwsError("SnapshotLocked", f"The snapshot '{id}' is locked.")
     aws.ec2.delete_snapshot(id)
     aws.ec2.tags.pop(id, None)
     return {}
+
+
+def lock_snapshot(aws: "EmulatedAws", call: Call) -> Item:
+    id = call.parameters["SnapshotId"]
+    if id not in aws.ec2.snapshots:
+        raise _not_found(id)
+    aws.ec2.snapshots[id].locked_until = aws.now + timedelta(days=int(call.parameters["LockDuration"]))
+    return {"SnapshotId": id, "LockState": call.parameters["LockMode"]}
+
+
+def is_locked(aws: "EmulatedAws", snapshot: Any) -> bool:
+    return getattr(snapshot, "locked_until", aws.now) > aws.now
 
 
 # Tags
@@ -344,8 +363,6 @@ def _check_resources(aws: "EmulatedAws", ids: list[str]) -> None:
 
 def terminate_instances(aws: "EmulatedAws", call: Call) -> Item:
     """Terminates instances. If one is protected, the call fails, but EC2 still terminates the instances in other zones."""
-    if call.parameters.get("DryRun"):
-        raise AwsError("DryRunOperation", "Request would have succeeded, but DryRun flag is set.", 412)
     instances = [aws.ec2.get_instance(id) for id in call.parameters["InstanceIds"]]
     protected = [instance for instance in instances if instance.disable_api_termination]
     zones = {instance.availability_zone for instance in protected}
@@ -372,6 +389,7 @@ OPERATIONS = {
         "CreateVolume": create_volume,
         "DeleteVolume": delete_volume,
         "DeleteSnapshot": delete_snapshot,
+        "LockSnapshot": lock_snapshot,
         "CreateTags": create_tags,
         "DeleteTags": delete_tags,
         "TerminateInstances": terminate_instances,

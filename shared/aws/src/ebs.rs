@@ -53,6 +53,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const WRITE_TIMEOUT_MINUTES: i32 = 10;
 /// A longer list would take more than 50 MiB of memory. The volumes of etcd have 20 GiB, which is a tenth of this.
 const BLOCKS_MAX: usize = 400_000;
+const KEY_ADVICE: &str = "etcd-backup may not use the KMS key. Check its policy. With a stack, also name it in the parameter KmsKeyArns.";
 
 /// Bytes in a block.
 pub const BLOCK_BYTES: u64 = 512 * 1024;
@@ -153,6 +154,18 @@ impl Ebs {
             Ok(contents)
         };
         retry(GET, attempt).await
+    }
+
+    /// Reads the first block of a snapshot. Returns the error if that fails because of its KMS key.
+    pub async fn key_refusal(self, snapshot: &SnapshotId) -> Option<AwsError> {
+        let error = match self.list_blocks(snapshot).await {
+            Ok((blocks, _)) => self
+                .get_block(snapshot.clone(), blocks.into_iter().next()?)
+                .await
+                .err()?,
+            Err(error) => error,
+        };
+        (error.advice.as_deref() == Some(KEY_ADVICE)).then_some(error)
     }
 
     /// Begins a snapshot that has no volume. It fails if it gets no block for 10 minutes.
@@ -276,7 +289,7 @@ where
             body["Reason"].as_str(),
             Some("DEPENDENCY_ACCESS_DENIED" | "INVALID_CUSTOMER_KEY")
         ) {
-            error = error.with_advice("etcd-backup may not use the KMS key. Check its policy. With a stack, also name it in the parameter KmsKeyArns.");
+            error = error.with_advice(KEY_ADVICE);
         } else {
             // Both usually end by themselves.
             error.is_transient |= error.is("ConcurrentLimitExceededException")

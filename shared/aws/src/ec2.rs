@@ -1,6 +1,6 @@
 //! EC2: volumes and snapshots.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use aws_smithy_types::DateTime;
@@ -75,8 +75,18 @@ pub async fn cluster_snapshots(
     of_cluster(cluster, list, |found| &found.id).await
 }
 
-/// The number of values that EC2 accepts in a filter.
-pub const FILTER_VALUES_MAX: usize = 200;
+/// The volumes with these IDs. IDs that don't exist are ignored.
+pub async fn volumes_by_id(aws: &Aws, ids: &BTreeSet<&VolumeId>) -> Result<Vec<Volume>, AwsError> {
+    // A filter can have 200 values, and each call goes through the pages of all volumes anyway.
+    let values = match ids.len() {
+        0 => return Ok(Vec::new()),
+        1..=200 => ids.iter().map(ToString::to_string).collect(),
+        _ => vec!["vol-*".to_owned()],
+    };
+    let mut found = volumes(aws, ("volume-id".to_owned(), values)).await?;
+    found.retain(|volume| ids.contains(&volume.id));
+    Ok(found)
+}
 
 /// The volumes that match a filter.
 pub async fn volumes(aws: &Aws, filter: Filter) -> Result<Vec<Volume>, AwsError> {
@@ -198,6 +208,59 @@ pub async fn create_volume(
             Ok(None)
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Asks whether a volume may be created with these tags, without creating it.
+pub async fn may_create_volume(
+    aws: &Aws,
+    new: &NewVolume,
+    zone: &str,
+    tags: &Tags,
+) -> Result<(), AwsError> {
+    let create = volume_request(aws, new, zone, tags)
+        .set_snapshot_id(new.copy_of.as_ref().map(SnapshotId::to_string));
+    unless_forbidden(
+        create
+            .dry_run(true)
+            .send()
+            .await
+            .map_err(aws_error(CREATE_VOLUME)),
+    )
+}
+
+/// Asks whether the tags of a volume may be changed, without changing them.
+pub async fn may_change_tags(
+    aws: &Aws,
+    volume: &VolumeId,
+    deleted: &[&String],
+    added: &Tags,
+) -> Result<(), AwsError> {
+    if !deleted.is_empty() {
+        // The volume is in use. With a value that no tag has, even a real call would delete nothing.
+        let tags = deleted
+            .iter()
+            .map(|key| ((*key).clone(), "dry run".to_owned()))
+            .collect();
+        let delete = aws.ec2().delete_tags().resources(volume.as_str());
+        let answer = delete.set_tags(Some(sdk_tags(&tags))).dry_run(true).send();
+        unless_forbidden(answer.await.map_err(aws_error("ec2:DeleteTags")))?;
+    }
+    if !added.is_empty() {
+        let create = aws.ec2().create_tags().resources(volume.as_str());
+        let answer = create.set_tags(Some(sdk_tags(added))).dry_run(true).send();
+        unless_forbidden(answer.await.map_err(aws_error("ec2:CreateTags")))?;
+    }
+    Ok(())
+}
+
+/// A dry run always ends with an error. Only these say that the real call is forbidden, and no other may delay a restore.
+fn unless_forbidden<T>(answer: Result<T, AwsError>) -> Result<(), AwsError> {
+    match answer {
+        Err(error) if error.is("UnauthorizedOperation") || error.is("TagPolicyViolation") => {
+            Err(error)
+        }
+        _ => Ok(()),
     }
 }
 

@@ -11,6 +11,7 @@ use crate::event::Event;
 use crate::ids::{
     ClusterName, EtcdClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId,
 };
+use crate::record::BYTES_MAX;
 use crate::tags::{Tags, is_findable};
 use crate::text::Limited;
 use crate::warning::Warning;
@@ -91,25 +92,38 @@ pub struct Changes {
     pub known_nodes: usize,
     /// The nodes that were launched since. A running kubelet doesn't register again (kubernetes issue 71398).
     pub unknown_nodes: Limited<InstanceId, 200>,
-    /// The volumes of pods that were attached to another node at the time of the backup.
+    /// The volumes of pods that are attached elsewhere than at the time of the backup.
     pub moved_volumes: Limited<MovedVolume, 100>,
+    /// The volumes of pods that were created since, each with its claim as `namespace/name` if its tags tell.
+    pub created_volumes: Limited<(VolumeId, Option<String>), 50>,
+    /// The volumes of pods that no longer exist, each with the name of its PersistentVolume.
+    pub deleted_volumes: Limited<(VolumeId, String), 50>,
+    /// Whether the backup's nodes can't be decoded, so that nothing is known about them, or about moved volumes.
+    pub are_nodes_unread: bool,
+    /// The same for its PersistentVolumes and VolumeAttachments.
+    pub are_volumes_unread: bool,
 }
 
-/// A volume of a pod that has moved to another node.
+/// A volume of a pod that was attached, detached or moved to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedVolume {
     /// The EBS volume.
     pub id: VolumeId,
     /// The instance that it is attached to now.
     pub instance: Option<InstanceId>,
-    /// The name of its VolumeAttachment in the backup.
-    pub attachment: String,
+    /// The name of its VolumeAttachment in the backup. Without CSI, there is none.
+    pub attachment: Option<String>,
 }
 
 impl Plan {
     /// The cluster to restore.
     pub fn cluster(&self) -> &ClusterName {
         &self.event.cluster
+    }
+
+    /// Whether a record has room for it. Its members, their volumes and tags, and its masters can't be cut short.
+    pub fn fits_into_record(&self) -> bool {
+        serde_json::to_vec(self).is_ok_and(|json| json.len() <= BYTES_MAX)
     }
 
     /// The volumes to create, by member.

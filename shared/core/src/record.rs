@@ -12,7 +12,7 @@ use crate::restore::{Restore, Stage};
 /// How many entries a record keeps.
 pub const ENTRIES_MAX: usize = 20;
 /// An item in DynamoDB can have 400 KB. The rest is for the latest restore, which grows while it runs.
-const BYTES_MAX: usize = 250_000;
+pub(crate) const BYTES_MAX: usize = 250_000;
 
 /// The latest restores, drills, plans or checks of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

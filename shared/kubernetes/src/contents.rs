@@ -17,6 +17,8 @@ const MASTER_LABELS: [&str; 2] = [
 ];
 /// The longest name that Kubernetes accepts.
 const TEXT_BYTES_MAX: usize = 253;
+/// How many facts about nodes and volumes are kept in memory. Kubernetes supports 5,000 nodes.
+const NOTES_MAX: usize = 300_000;
 const ENCRYPTION_KEYS_MAX: usize = 10;
 
 /// What is in a database. Objects that can't be decoded are only counted.
@@ -44,10 +46,16 @@ pub struct Contents {
     pub master_versions: Vec<String>,
     /// The provider's ID of each node, by the node's name. For example `aws:///eu-west-2a/i-0a`.
     pub provider_ids: BTreeMap<String, String>,
-    /// The CSI driver's ID of each PersistentVolume, by its name.
+    /// The ID of each PersistentVolume, by its name. For example `vol-0a`, or before CSI `aws://eu-west-2a/vol-0a`.
     pub volume_handles: BTreeMap<String, String>,
     /// The VolumeAttachment and the node of each PersistentVolume.
     pub attachments: BTreeMap<String, (String, String)>,
+    /// The node of each volume that was attached without CSI, by the last part of the volume's ID.
+    pub attached_in_tree: BTreeMap<String, String>,
+    /// Whether a node can't be decoded, for example because it is encrypted.
+    pub are_nodes_unread: bool,
+    /// The same for PersistentVolumes and VolumeAttachments.
+    pub are_volumes_unread: bool,
 }
 
 impl Contents {
@@ -85,6 +93,12 @@ impl Contents {
         Ok(contents)
     }
 
+    fn notes(&self) -> usize {
+        let of_volumes =
+            self.volume_handles.len() + self.attachments.len() + self.attached_in_tree.len();
+        self.master_versions.len() + self.provider_ids.len() + of_volumes
+    }
+
     /// Takes note of a live key and its value.
     fn add(&mut self, key: &[u8], stored: &[u8]) {
         self.keys += 1;
@@ -106,8 +120,25 @@ impl Contents {
                         text(&object(), "/metadata/uid").filter(|uid| is_uuid(uid));
                 }
             }
+            ("nodes" | "persistentvolumes" | "volumeattachments", None)
+                if key.name.len() > TEXT_BYTES_MAX || self.notes() >= NOTES_MAX =>
+            {
+                (self.are_nodes_unread, self.are_volumes_unread) = (true, true);
+            }
             ("nodes", None) => {
                 let node = object();
+                self.are_nodes_unread |= node.is_null();
+                for volume in node["status"]["volumesAttached"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                {
+                    let id =
+                        text(volume, "/name").filter(|id| id.starts_with("kubernetes.io/aws-ebs/"));
+                    let id = id.as_deref().and_then(|id| id.rsplit('/').next());
+                    self.attached_in_tree
+                        .extend(id.map(|id| (id.to_owned(), name())));
+                }
                 if MASTER_LABELS
                     .iter()
                     .any(|label| node["metadata"]["labels"].get(label).is_some())
@@ -119,12 +150,16 @@ impl Contents {
                     .extend(text(&node, "/spec/providerID").map(|id| (name(), id)));
             }
             ("persistentvolumes", None) => {
-                let handle = text(&object(), "/spec/csi/volumeHandle");
+                let volume = object();
+                self.are_volumes_unread |= volume.is_null();
+                let handle = text(&volume, "/spec/csi/volumeHandle")
+                    .or_else(|| text(&volume, "/spec/awsElasticBlockStore/volumeID"));
                 self.volume_handles
                     .extend(handle.map(|handle| (name(), handle)));
             }
             ("volumeattachments", None) => {
                 let attachment = object();
+                self.are_volumes_unread |= attachment.is_null();
                 let volume = text(&attachment, "/spec/source/persistentVolumeName");
                 let node = text(&attachment, "/spec/nodeName");
                 self.attachments
@@ -209,6 +244,17 @@ mod tests {
         let is_wanted = |key: &[u8]| key != b"/registry/namespaces/kube-system";
         write_database(Some(&database("before")), &is_wanted, 1000, &target).unwrap();
         assert!(!read(&Database::open(target).unwrap(), LATER).has_kubernetes);
+    }
+
+    #[test]
+    fn not_all_of_a_huge_number_of_nodes_are_kept() {
+        let node = protobuf("v1", "Node", field(2, field(3, "i-0a")));
+        let mut contents = Contents::default();
+        for number in 0..=NOTES_MAX {
+            contents.add(format!("/registry/minions/{number}").as_bytes(), &node);
+        }
+        assert_eq!(contents.provider_ids.len(), NOTES_MAX);
+        assert!(contents.are_nodes_unread);
     }
 
     #[test]

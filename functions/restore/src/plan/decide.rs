@@ -127,6 +127,9 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         masters: inventory.masters.keys().cloned().collect(),
         warnings,
     };
+    if !plan.fits_into_record() {
+        return Err(Problem::PlanTooLarge);
+    }
     check_duplicates(
         &plan,
         inventory,
