@@ -11,41 +11,48 @@ from datetime import datetime, timedelta
 import pytest
 
 from conftest import SCHEDULED_EVENT
+from emulated_aws.ec2 import is_locked
 from images import put_on, replaced_image
-from restore_helpers import carry_out
+from restore_helpers import STAGES, ask, carry_out, stopped_at
 from restore_rules import invoke_offered, run_commands
 
-DAYS = 60
+# What happens, and on how many of the 60 days.
+DAYS = {
+    "nothing": 16,
+    "replace_master": 5,
+    "lose_volume": 3,
+    "lose_master_and_volumes": 3,
+    "lose_cluster": 2,
+    "fail_snapshots": 5,
+    "remove_tag": 5,
+    "remove_target_tags": 3,
+    "attach_wrongly": 5,
+    "empty_etcd": 2,
+    "restore_old_backup": 3,
+    "forget_restore": 5,
+    "fail_drill": 3,
+}
 
 
 class Day:
     """Something that happens at 05:50, the findings at 08:00, and what people do then."""
 
     def __init__(self, aws, clusters, random):
-        self.aws, self.clusters, self.random = aws, clusters, random
-        self.cluster = random.choice(clusters)
-        self.member = random.choice(self.cluster.members)
-        self.expected = set()
+        self.aws, self.random = aws, random
+        self.large, self.small = clusters
+        self.choose(random.choice(clusters))
+        self.expected = []
         self.audit = {}
 
-    def expect(self, kind, member=None):
-        self.expected.add((kind, self.cluster.name, member))
+    def choose(self, cluster):
+        self.cluster, self.member = cluster, self.random.choice(cluster.members)
 
-    def begin(self):
-        happenings = [
-            self.nothing,
-            self.replace_master,
-            self.lose_volume,
-            self.lose_master_and_volumes,
-            self.lose_cluster,
-            self.fail_snapshots,
-            self.remove_tag,
-            self.attach_wrongly,
-            self.empty_etcd,
-        ]
-        happening = self.random.choice(happenings)
-        happening()
-        return happening.__name__
+    def expect(self, kind, member=None):
+        self.expected.append((kind, self.cluster.name, member))
+
+    def wait_until(self, hour, minute):
+        now = self.aws.now
+        self.aws.advance(seconds=(now.replace(hour=hour, minute=minute, second=0) - now).total_seconds() % 86_400)
 
     def nothing(self):
         pass
@@ -54,26 +61,37 @@ class Day:
         self.aws.boto("ec2").terminate_instances(InstanceIds=[self.random.choice(self.cluster.masters)])
 
     def lose_volume(self):
+        self.choose(self.large)
         self.cluster.lose_volumes(self.member)
         self.expect("volume_missing", self.member)
 
     def lose_master_and_volumes(self):
+        self.choose(self.large)
         name = self.member.partition("/")[2]
-        for member in (f"main/{name}", f"events/{name}"):
-            self.cluster.lose_volumes(member)
-            self.expect("volume_missing", member)
+        self.cluster.lose_volumes(f"main/{name}", f"events/{name}")
+        self.expect("volume_missing")
 
     def lose_cluster(self):
         self.cluster.lose_volumes()
         self.expect("volume_missing")
 
-    def fail_snapshots(self):
-        """The daily one and two hourly ones. Twice in four days would be retention_wrong, which has tests of its own."""
-        if self.aws.now - getattr(self.cluster, "failed_at", datetime.min) <= timedelta(days=4):
-            return
+    def has_missed_a_run(self):
+        """Twice in four days would be retention_wrong, which has tests of its own."""
+        if self.aws.now - getattr(self.cluster, "failed_at", datetime.min) <= timedelta(days=4, hours=1):
+            return True
         self.cluster.failed_at = self.aws.now
-        self.aws.planned_snapshots[self.cluster.volumes[self.member]] = ["error"] * 3
-        self.expect("snapshot_missing", self.member)
+        return False
+
+    def fail_snapshots(self):
+        """The daily one and two hourly ones."""
+        if not self.has_missed_a_run():
+            self.aws.planned_snapshots[self.cluster.volumes[self.member]] = ["error"] * 3
+            self.expect("snapshot_missing", self.member)
+
+    def remove_target_tags(self):
+        if not self.has_missed_a_run():
+            self.aws.boto("ec2").delete_tags(Resources=[*self.cluster.volumes.values()], Tags=[{"Key": "k8s.io/role/master"}])
+            self.expect("volume_not_targeted")
 
     def remove_tag(self):
         del self.aws.ec2.tags[self.cluster.volumes[self.member]]["Name"]
@@ -89,7 +107,35 @@ class Day:
         if getattr(self.cluster, "was_empty", False):
             return
         self.cluster.was_empty = True
-        put_on(self.aws, self.cluster, {f"main/{name}": replaced_image("main", "abc", name) for name in "abc"})
+        names = [member.removeprefix("main/") for member in self.cluster.members if member.startswith("main/")]
+        put_on(self.aws, self.cluster, {f"main/{name}": replaced_image("main", names, name) for name in names})
+        self.expect("not_restorable")
+
+    def restore_old_backup(self):
+        """Right before the audit, so that the new volumes have no snapshots yet."""
+        self.wait_until(7, 40)
+        tags, name = self.aws.ec2.tags, f"a.etcd-main.{self.cluster.name}"
+        snapshots = [found for found in self.aws.ec2.snapshots.values() if tags[found.id].get("Name") == name]
+        sound = [found for found in snapshots if found.status == "completed" and "replaced" not in (found.image or "replaced")]
+        assert self.aws.plan_and_restore({"cluster": self.cluster.name, "backup": sound[0].id})["stage"] == "done"
+
+    def forget_restore(self):
+        """It ends by itself after two hours. At the last stage, only one of the two new volumes has its tags by then."""
+        self.choose(self.small)
+        stage = self.random.choice(STAGES)
+        stopped_at(self.aws, self.cluster, stage)
+        self.wait_until(6, 45)
+        assert self.found() == [("restore_unfinished", self.cluster.name, None)], self.audit["text"]
+        self.wait_until(7, 59)
+        self.aws.invoke("restore", SCHEDULED_EVENT)
+        if stage == "starting_etcd":
+            self.expect("volume_missing")
+
+    def fail_drill(self):
+        self.choose(self.small)
+        quota = self.aws.fail("ec2", "CreateVolume", count=99, code="VolumeLimitExceeded", status=400)
+        assert ask(self.aws, self.cluster, "drill")["problem"]
+        quota.count = 0
         self.expect("not_restorable")
 
     def found(self):
@@ -98,17 +144,20 @@ class Day:
         self.audit = self.aws.invoke("audit", {})
         findings = self.audit["findings"]
         places = [f"{found['etcd_cluster']}/{found['member']}" if "member" in found else None for found in findings]
-        return {(found["kind"], found.get("cluster"), place) for found, place in zip(findings, places, strict=True)}
+        return [(found["kind"], found.get("cluster"), place) for found, place in zip(findings, places, strict=True)]
 
     def follow_advice(self):
         """Does what the alert says."""
         text = self.audit["text"]
-        if "kops update cluster --name" in text:
+        creates_volumes = "kops update cluster --name" in text
+        if creates_volumes:
             self.cluster.update_by_kops()
             self.aws.advance(minutes=5)
-        if "aws ec2 " in text:
+        if "\naws ec2 " in text:
             run_commands(self.aws, text)
-        elif command := re.search("^etcd-backup restore .*", text, re.MULTILINE):
+        if "\netcd-backup drill" in text:
+            assert invoke_offered(self.aws, text.partition("repeat the drill")[2])["stage"] == "done"
+        elif not creates_volumes and (command := re.search("^etcd-backup restore .*", text, re.MULTILINE)):
             assert carry_out(self.aws, invoke_offered(self.aws, command[0]))["stage"] == "done"
 
 
@@ -117,25 +166,27 @@ def delete_old_snapshots(aws):
     for snapshot in list(aws.ec2.snapshots.values()):
         is_old = aws.now - snapshot.start_time.replace(tzinfo=None) > timedelta(days=3)
         volume = aws.ec2.volumes.get(snapshot.volume_id)
-        if is_old and not (volume and volume.attachment):
+        if is_old and not (volume and volume.attachment) and not is_locked(aws, snapshot):
             aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
 def test_every_finding_is_true_and_none_is_missing(aws, seed):
     chance = random.Random(seed)
-    clusters = [aws.cluster(f"{name}.mycompany.tld") for name in ("k8s", "other")]
-    # With fewer snapshots, this is faster.
-    aws.settings = {"RETAIN_COUNT": "4", "HOURLY_RETAIN_COUNT": "8"}
+    clusters = [aws.cluster(), aws.cluster("other.mycompany.tld", masters=1)]
+    # With fewer snapshots and drills, this is faster.
+    aws.settings = {"RETAIN_COUNT": "4", "HOURLY_RETAIN_COUNT": "8", "DRILL_INTERVAL_DAYS": "30"}
     aws.invoke("converge", {})
     aws.advance(days=2)
     log = []
-    for _ in range(DAYS):
-        aws.advance(seconds=(5 * 60 + 50 - aws.now.hour * 60 - aws.now.minute) % (24 * 60) * 60)
+    for happening in chance.sample([*DAYS], counts=DAYS.values(), k=60):
         day = Day(aws, clusters, chance)
-        log.append(f"{aws.now:%F} {day.begin()} {day.cluster.name} {day.member}")
-        aws.advance(minutes=130)
-        found = day.found()
-        assert found == day.expected, "\n".join([*log, day.audit["text"]])
+        day.wait_until(5, 50)
+        getattr(day, happening)()
+        log.append(f"{aws.now:%F} {happening} {day.cluster.name} {day.member}")
+        day.wait_until(8, 0)
+        assert day.found() == day.expected, "\n".join([*log, day.audit["text"]])
         day.follow_advice()
         delete_old_snapshots(aws)
+    drilled = [cluster["last_drill"] for cluster in day.audit["clusters"]]
+    assert all(drill["at"] > f"{aws.now - timedelta(days=32):%F}" for drill in drilled), drilled
