@@ -235,6 +235,10 @@ Resources:
                   - !Sub arn:${AWS::Partition}:s3:::*/cluster-completed.spec
               - !Ref AWS::NoValue
             - !If
+              - HasStateStore
+              - {Effect: Allow, Action: s3:GetBucketVersioning, Resource: !Sub 'arn:${AWS::Partition}:s3:::*'}
+              - !Ref AWS::NoValue
+            - !If
               - HasOwnTopic
               - {Effect: Allow, Action: sns:GetTopicAttributes, Resource: !Ref Alerts}
               - !Ref AWS::NoValue

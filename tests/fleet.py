@@ -90,12 +90,13 @@ class Cluster:
     def write_control_files(self, bucket: str, prefix: str = "", region: str = EmulatedAws.region) -> str:
         """Writes what kops and etcd-manager keep in the state store, with a backup of now. Returns the store.
 
-        The bucket is created if it doesn't exist. From now on, masters make a backup when they have started etcd.
+        The bucket is created with versioning if it doesn't exist. From now on, masters make a backup when they have started etcd.
         """
         s3 = self._aws.boto("s3", region)
         if bucket not in [found["Name"] for found in s3.list_buckets()["Buckets"]]:
             location = {"CreateBucketConfiguration": {"LocationConstraint": region}} if region != "us-east-1" else {}
             s3.create_bucket(Bucket=bucket, **location)
+            s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
         folder = f"{prefix}/{self.name}".lstrip("/")
         s3.put_object(Bucket=bucket, Key=f"{folder}/pki/private/kubernetes-ca/keyset.yaml", Body=b"secret")
         for etcd_cluster, count in Counter(member.partition("/")[0] for member in self.members).items():

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from moto.dynamodb.models import dynamodb_backends
 from moto.iam.models import iam_backends
+from moto.s3.models import FakeKey
 
 from .call import AwsError, Call
 from .invoke import function_arn
@@ -274,8 +275,10 @@ def _needs_in_s3(aws: "EmulatedAws", call: Call) -> list[Need]:
     arn = f"arn:aws:s3:::{parameters['Bucket']}"
     if call.operation in ("HeadBucket", "ListObjects", "ListObjectsV2"):
         return [Need("s3:ListBucket", arn, {"s3:prefix": [parameters["Prefix"]]} if "Prefix" in parameters else {})]
+    if "Key" not in parameters:
+        return [Need(call.name, arn, {})]
     needs = [Need(call.name.replace("Head", "Get"), f"{arn}/{parameters['Key']}", {})]
-    if not (bucket and parameters["Key"] in bucket.keys):
+    if not (bucket and isinstance(bucket.keys.get(parameters["Key"]), FakeKey)):
         needs.append(Need("s3:ListBucket", arn, {}))
     return needs
 
