@@ -77,7 +77,7 @@ Failures:
     aws.fail("dynamodb", "PutItem", drop_answer=True)     AWS handles the call, but the answer is lost
     aws.kill_at(call=5, when="before")      kills the function before its 5th call from now, or "after" it
     aws.at_call(5, lambda: ..., "after")    does something else at this time
-    aws.after_each_call.append(lambda call: ...)          and aws.before_each_call
+    aws.after_each_call.append(lambda call: ...)          and aws.before_each_call. They don't see dry runs
     aws.reads_lag_seconds = 5               EmulatedAws.reset lists more attributes: durations, failed volumes and
                                             snapshots, zones without capacity, page sizes
     permissions = aws.allow("restore", policies)   the function has only the permissions in these IAM policy documents

@@ -66,7 +66,7 @@ def main() -> None:
     aws.advance(minutes=7)
     run(aws, "audit")
 
-    scene("A week later, a new rule of the organization forbids new volumes. The drill finds it, and the audit sends an alert.")
+    scene("A week later, a new rule of the organization forbids new volumes. The daily check finds it, and the audit sends an alert.")
     aws.advance(days=7)
     cluster.back_up_by_kops(STORE, etcd=ETCD)
     aws.fail("ec2", "CreateVolume", count=100, code="UnauthorizedOperation", status=403, message="Denied by a service control policy.")

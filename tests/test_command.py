@@ -233,7 +233,7 @@ def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(a
     def kill_if_new(call, when):
         assert volumes_for_kops(aws), "kops would create a blank volume"
         # Only the tags and the filters tell the calls of one operation apart.
-        what = [call.parameters.get(name) for name in ("Tags", "Filters", "DryRun")] if call.service == "ec2" else None
+        what = [call.parameters.get(name) for name in ("Tags", "Filters")] if call.service == "ec2" else None
         moment = (when, call.name, re.sub(r"\b(vol|i)-\w+", "", without_ids(json.dumps(what))))
         if moment not in killed_at:
             killed_at.add(moment)
@@ -325,6 +325,24 @@ def test_the_usual_errors_say_what_to_do(aws, cluster):
         assert done.stderr.count("Sign in") <= 1, done
     assert not changes(aws)
     assert_snapshot("errors", runs)
+
+
+def test_a_stack_without_a_state_store_says_how_to_use_one(aws, cluster):
+    del aws.settings["STATE_STORE"]
+    refused = run(aws, f"restore {NAME}", 1).stderr
+    assert all(word in refused for word in ("StateStore", "--state", "--local")) and "ignored" not in refused
+    assert "--state is ignored" in run(aws, f"restore {NAME} --state {STORE}", 1).stderr
+    assert "ignored" not in run(aws, f"restore {NAME} --state {STORE} --local").stderr
+
+
+def test_a_broken_file_of_state_only_stops_what_needs_records(aws, cluster):
+    aws.has_stack = False
+    run(aws, f"restore {NAME}")
+    [file] = (aws.home / "state/etcd-backup").glob("*.json")
+    file.write_text("{")
+    run(aws, f"list {NAME}")
+    assert "kube-system" in run(aws, f"get {NAME} namespaces").stdout
+    assert "You can delete the file" in run(aws, f"restore {NAME}", 1).stderr
 
 
 def test_a_profile_with_credential_process_works(aws, cluster):

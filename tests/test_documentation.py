@@ -36,6 +36,12 @@ PORTABLE_OPTIONS = {
 ONLY_IN_NEWER_BASH = r"\$\{\w+(\^|,|@)|\b(declare|local) -[An]|\b(mapfile|readarray)\b|\|&|&>>"
 
 
+def test_each_statement_of_a_topic_policy_has_its_own_sid():
+    """Otherwise SNS refuses the policy."""
+    [block] = [block for block in ALL_BLOCKS if "set-topic-attributes" in block]
+    assert len(set(re.findall(r'"Sid": "(\w+)"', block))) == block.count('"Effect"') > 1
+
+
 def test_every_block_is_valid(shell):
     for block in ALL_BLOCKS:
         subprocess.run([shell, "-n", "-c", block], check=True)

@@ -254,6 +254,29 @@ def test_the_command_for_an_archived_snapshot_makes_it_readable(aws):
     assert plan(aws, cluster, backup=id)["stage"] == "planned"
 
 
+@pytest.mark.parametrize("left", ["copies", "archived"])
+def test_snapshots_that_no_plan_takes_by_itself_are_named_with_their_commands(aws, left):
+    cluster = aws.cluster(masters=1)
+    snapshots = cluster.back_up()
+    cluster.lose_volumes()
+    for id in snapshots.values():
+        if left == "copies":
+            aws.ec2.snapshots[id].volume = SimpleNamespace(id="vol-ffffffff", size=20)
+        else:
+            aws.ec2.snapshots[id].storage_tier = "archive"
+    with pytest.raises(FunctionError) as error:
+        plan(aws, cluster)
+    assert error.value.type == "NoBackup"
+    listed = aws.invoke("restore", {"cluster": cluster.name, "action": "list"})["text"]
+    assert listed.partition("\n")[2] in error.value.message
+    for text in (listed, error.value.message):
+        assert left in text and snapshots["main/a"] in text
+        assert not re.search(f"{snapshots['events/a']}|other Regions|none yet", text)
+    if left == "archived":
+        run_commands(aws, listed)
+    assert invoke_offered(aws, listed)["backup"]["id"] == snapshots["main/a"]
+
+
 def test_ec2_is_only_asked_for_the_snapshots_of_the_cluster(aws):
     """An account may have 100,000 snapshots. EC2 cuts them into pages before it filters them, so pages take minutes."""
     cluster = aws.cluster(masters=1, etcd_clusters=("main",))

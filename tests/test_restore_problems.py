@@ -178,8 +178,8 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
         aws.invoke("restore", event)
     in_order = ["StartSnapshot", "PutSnapshotBlock", "CompleteSnapshot", "CreateVolume", "CreateTags", "DeleteTags"]
     for operation in [*in_order, "TerminateInstances"]:
-        # The function tries the volume with an initialization rate, and then without. It terminates after two dry runs.
-        pattern = deny(operation, count={"CreateVolume": 2, "TerminateInstances": 3}.get(operation, 1))
+        # The function tries the volume with an initialization rate, and then without.
+        pattern = deny(operation, count=2 if operation == "CreateVolume" else 1)
         problem = problem_of(aws, event)
         assert re.search(pattern, problem)
         if operation == "CreateVolume":

@@ -13,6 +13,7 @@ from restore_helpers import (
     begin,
     carry_out,
     changes,
+    group_of,
     operations,
     plan,
     protect_master,
@@ -172,6 +173,33 @@ def test_a_zone_without_capacity_only_delays_the_end(aws, zone):
     aws.zones_without_capacity = set()
     aws.advance(minutes=5)
     assert_runs_on(aws, cluster, volumes_of(answer))
+
+
+def test_the_status_names_a_group_that_cannot_launch_a_master(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    group = group_of(aws, cluster.masters[0])
+    aws.zones_without_capacity = {"eu-west-2a"}
+    begin(aws, cluster, timeout_seconds=540).result()
+    [warning] = status_of(aws, cluster)["warnings"]
+    assert "have no master" in warning and warning.endswith(f"--auto-scaling-group-name {group.name}")
+    run_commands(aws, warning)
+
+
+def test_a_write_goes_on_while_the_record_cannot_be_saved(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.back_up()
+    planned = plan(aws, cluster)
+
+    def slow_down():
+        """The write takes over a minute. One renewal of the lock fails for longer than the SDK tries."""
+        delay = aws.fail("ebs", "PutSnapshotBlock", count=9999, code="ResourceNotFoundException", status=404)
+        aws.clock.after(70, lambda: setattr(delay, "count", 0))
+        aws.fail("dynamodb", "PutItem", count=8, code="InternalServerError")
+
+    when_first(aws, "StartSnapshot", slow_down)
+    assert aws.invoke("restore", event_to_carry_out(planned))["stage"] == "done"
+    assert changes(aws).count("StartSnapshot") == 1
 
 
 def test_restores_of_several_clusters_run_side_by_side(aws):

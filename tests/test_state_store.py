@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from function import FunctionError
+from restore_helpers import operations, plan, refusal
 from restore_rules import invoke_offered, run_commands
 
 BUCKET = "my-kops-state"
@@ -130,7 +131,7 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
     assert not kops.search(aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)["text"])
     for etcd_cluster in ("events", "main"):
         text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
-        assert f"no files of {etcd_cluster}" in text and not kops.search(text)
+        assert "no files of main" in text and ("applies to events" in text) == (etcd_cluster == "events") and not kops.search(text)
         s3.put_object(Bucket=BUCKET, Key=f"{cluster.name}/backups/etcd/{etcd_cluster}/{CREATED}", Body=b"{}")
     assert kops.search(aws.invoke("audit", {}, settings=SETTINGS)["text"])
 
@@ -142,6 +143,49 @@ def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws):
     answer = aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert (answer["stage"], answer["backup"]["id"]) == ("done", snapshots["main/a"])
     assert "The state store was not checked" in answer["warnings"][0]
+
+
+def test_a_plan_takes_a_snapshot_if_s3_lists_files_but_returns_none(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    snapshot = cluster.back_up()["main/a"]
+    aws.advance(minutes=10)
+    cluster.write_spec(cluster.write_control_files(BUCKET))
+    aws.fail("s3", "GetObject", count=99_999, code="ServiceUnavailable", status=503)
+    for fields in ({}, {"backup": snapshot}):
+        planned = plan(aws, cluster, settings=SETTINGS, **fields)
+        assert planned["backup"]["id"] == snapshot
+        assert "s3:GetObject failed" in planned["text"]
+
+
+def test_a_listing_may_take_minutes(aws, monkeypatch):
+    """It does if etcd-manager may not delete its old backups. Here the pages are short and slow instead."""
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    cluster.write_control_files(BUCKET)
+    for _ in range(15):
+        aws.advance(minutes=1)
+        newest = cluster.back_up_by_kops(SETTINGS["STATE_STORE"])
+    monkeypatch.setenv("MOTO_S3_DEFAULT_MAX_KEYS", "1")
+    aws.call_seconds = 4
+    assert plan(aws, cluster, settings=SETTINGS)["backup"]["id"] == newest
+    assert operations(aws).count("ListObjectsV2") > 30
+
+
+def test_a_cluster_with_folders_in_two_state_stores_is_refused(aws):
+    """Whoever may write to the other one would supply the data."""
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    stores = [cluster.write_control_files(bucket) for bucket in (BUCKET, "other-team")]
+    refused = refusal(plan, aws, cluster, settings={"STATE_STORE": ",".join(stores)})
+    assert refused.type == "StateStoreUnsafe" and all(store in refused.message for store in stores)
+
+
+def test_a_backup_with_a_huge_version_of_etcd_is_not_good(aws):
+    cluster = aws.cluster(masters=1, etcd_clusters=("main",))
+    store = Store(aws, cluster)
+    aws.advance(minutes=15)
+    newest = cluster.back_up_by_kops(SETTINGS["STATE_STORE"])
+    store.write(f"{newest}/_etcd_backup.meta", json.dumps({"etcdVersion": "3.5." + "1" * 400_000}))
+    planned = plan(aws, cluster, settings=SETTINGS)
+    assert planned["backup"]["id"] != newest and "too large" in planned["text"]
 
 
 def test_a_lifecycle_rule_is_found_before_it_deletes_a_file(aws, cluster):

@@ -163,7 +163,14 @@ impl<'a> Account<'a> {
         function: Function,
         event: &Value,
     ) -> Result<Option<Value>, Failure> {
-        match lambda::invoke(&self.aws, function.name(), event).await {
+        let outcome = lambda::invoke(&self.aws, function.name(), event).await;
+        let has_stack = matches!(outcome, Ok(Outcome::Answer(_) | Outcome::Error(_)));
+        if has_stack && self.options.is_state_named && !self.is_local() {
+            self.ui.warning(
+                "--state is ignored, because the stack uses its parameter StateStore. To use --state, add --local.",
+            );
+        }
+        match outcome {
             Ok(Outcome::NoSuchFunction) => Ok(None),
             Ok(Outcome::Answer(answer)) => Ok(Some(answer)),
             Ok(Outcome::Error(error)) => {

@@ -12,7 +12,8 @@ mod ui;
 
 use std::process::exit;
 
-use clap::{Args, Parser, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, Parser, ValueEnum};
 use etcd_backup_core::error::{Error, ErrorKind};
 use etcd_backup_core::settings::S3Folder;
 use etcd_data::ReadError;
@@ -54,6 +55,9 @@ struct Options {
         hide_env_values = true
     )]
     state: Option<String>,
+    /// Whether the state store is from the command line, and not from the environment.
+    #[arg(skip)]
+    is_state_named: bool,
     /// The AWS Region of the cluster
     #[arg(long, global = true)]
     region: Option<String>,
@@ -123,6 +127,7 @@ impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         let kind = match error {
             ReadError::Unreadable(_) => ErrorKind::FileError,
+            ReadError::DiskFull => ErrorKind::DiskTooSmall,
             _ => ErrorKind::BackupDamaged,
         };
         Self::new(kind, error.to_string())
@@ -146,7 +151,12 @@ impl Options {
 
 #[tokio::main]
 async fn main() {
-    let Cli { command, options } = Cli::parse();
+    let Cli {
+        command,
+        mut options,
+    } = Cli::parse();
+    options.is_state_named =
+        Cli::command().get_matches().value_source("state") == Some(ValueSource::CommandLine);
     let ui = Ui::new(options.output);
     let code = match run(command, &options, &ui).await {
         Ok(code) => code,

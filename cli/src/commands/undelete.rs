@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_core::backup::{Backup, Next};
-use etcd_backup_core::error::{Error, ErrorKind};
+use etcd_backup_core::command::Commands;
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{BackupId, ClusterName};
-use etcd_backup_core::problem::state_store_note;
+use etcd_backup_core::problem::{Problem, state_store_note};
 use etcd_backup_core::text::{list, short_list, shown};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_kubernetes::undelete::{Found, needs, select};
@@ -212,9 +214,12 @@ impl Search<'_> {
         catalog: &mut Catalog<'_>,
         at: Timestamp,
     ) -> Result<Option<Objects>, Failure> {
+        // Reading only fails because of AWS or of the disk, and those texts offer no command.
+        let event = Event::new(Action::Plan, &catalog.cluster);
+        let failed = |problem: Problem| problem.error(&event, &Commands::default());
         loop {
             let is_allowed = |backup: &Backup, _: Option<&_>| backup.at <= at && !backup.is_pending;
-            let allowed = catalog.read_newest(is_allowed).await.map_err(Error::from)?;
+            let allowed = catalog.read_newest(is_allowed).await.map_err(failed)?;
             let Next::Take(backup, _) = allowed.newest() else {
                 return Ok(None);
             };
@@ -222,7 +227,7 @@ impl Search<'_> {
                 return Ok(None);
             }
             // If it can't be read any more, the next round takes another one.
-            if let Some(opened) = catalog.open(backup).await.map_err(Error::from)? {
+            if let Some(opened) = catalog.open(backup).await.map_err(failed)? {
                 let objects = self.objects_in(State::new(backup.clone(), opened))?;
                 if objects.is_none() {
                     self.searched.insert(backup.id.clone(), backup.at);

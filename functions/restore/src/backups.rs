@@ -7,7 +7,7 @@ use etcd_backup_core::backup::{Backup, Backups, TAKEN_TOGETHER, Verdict};
 use etcd_backup_core::cluster::{VolumeState, has_etcd_tag};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use etcd_backup_core::problem::{Problem, state_store_note};
+use etcd_backup_core::problem::{Problem, SetAside, state_store_note};
 use etcd_backup_core::schedule::utc;
 use etcd_backup_core::tags::RESTORE;
 use futures::future::join_all;
@@ -18,6 +18,8 @@ use crate::{Context, tags};
 
 /// How many lines with backups the text of `list` has.
 const LINES_MAX: usize = 25;
+/// How many backups its answer has. Lambda returns at most 6 MB.
+const LISTED_MAX: usize = 20_000;
 
 /// Lists the backups of a cluster, without reading any.
 pub async fn list(
@@ -26,18 +28,26 @@ pub async fn list(
 ) -> Result<BackupList<ListedBackup>, Problem> {
     let catalog = Catalog::new(context.aws, context.settings, cluster).await?;
     let backups = &catalog.backups;
-    let text = format!(
-        "The backups of {cluster}, newest first:{}{}\nTo see what a restore of the newest good one would do:\n{}",
-        lines(backups),
-        state_store_note(catalog.state_store.failure.as_ref()),
-        context.commands.send(&Event::new(Action::Plan, cluster))
-    );
+    let plan = Event::new(Action::Plan, cluster);
+    let set_aside = SetAside::find(&catalog.snapshots).text(&plan, context.commands);
+    let text = match set_aside {
+        Some(text) if backups.all.is_empty() => {
+            format!("{cluster} only has backups that a plan doesn't take by itself.\n{text}")
+        }
+        text => format!(
+            "The backups of {cluster}, newest first:{}\nTo see what a restore of the newest good one would do:\n{}{}",
+            lines(backups),
+            context.commands.send(&plan),
+            text.map(|text| format!("\n{text}")).unwrap_or_default()
+        ),
+    } + &state_store_note(catalog.state_store.failure.as_ref());
     Ok(BackupList {
         action: Action::List,
         cluster: cluster.clone(),
         backups: backups
             .all
             .iter()
+            .take(LISTED_MAX)
             .map(|backup| listed(backup, backups))
             .collect(),
         text,

@@ -65,6 +65,15 @@ impl Inventory {
         (!found.is_empty()).then_some(found)
     }
 
+    /// The names of the autoscaling groups that should run etcd, but have no master.
+    pub fn empty_groups(&self) -> impl Iterator<Item = String> {
+        let runs = |id| self.masters.get(id).is_some_and(|it| !it.is_terminating);
+        let groups = self.groups.iter();
+        groups
+            .filter(move |group| group.runs_etcd && !group.instances.iter().any(runs))
+            .map(|group| group.name.clone())
+    }
+
     /// The attachment of a volume to a master that isn't being terminated.
     pub fn attachment_to_master<'a>(&self, volume: &'a Volume) -> Option<&'a Attachment> {
         let attachment = volume.attachment.as_ref()?;

@@ -3,6 +3,7 @@
 mod copy;
 mod decide;
 mod members;
+mod permissions;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -106,11 +107,14 @@ async fn attempt(
             ..inventory
         },
     };
-    let plan = decide(&situation, began_at, Timestamp::now())?;
+    let mut plan = decide(&situation, began_at, Timestamp::now())?;
     obstacles::check_masters(aws, &situation.inventory, |id| {
         plan.old_volumes().contains(id)
     })
     .await?;
+    permissions::check_volumes(aws, &plan, &situation).await?;
+    let of_key = permissions::key_warning(aws, &plan, &situation.inventory.snapshots).await;
+    plan.warnings.splice(..0, of_key);
     Ok((plan, backup))
 }
 
@@ -146,10 +150,14 @@ async fn read_backup(
         }
         choice => choice?,
     };
+    let opened = catalog.check_room(opened).await?;
     let data = Box::new(Data {
         facts: opened.facts.clone(),
         etcd_version: etcd_version(aws, catalog).await?,
-        changes: opened.objects.changes(aws, &event.cluster).await?,
+        changes: opened
+            .objects
+            .changes(aws, &event.cluster, opened.facts.data_at)
+            .await?,
     });
     Ok((
         Source::Backup {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::Region;
-use aws_sdk_s3::types::{Object, ObjectStorageClass};
+use aws_sdk_s3::types::{BucketVersioningStatus, Object, ObjectStorageClass};
 use backon::{ConstantBuilder, Retryable};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::S3Folder;
@@ -99,6 +99,14 @@ async fn list_page(
     ))
 }
 
+/// Whether the bucket of a folder keeps the old versions of files that are changed or deleted.
+pub async fn keeps_versions(aws: &Aws, folder: &S3Folder) -> Result<bool, AwsError> {
+    let get = client(aws, folder).get_bucket_versioning();
+    let answer = get.bucket(&folder.bucket).send().await;
+    let status = answer.map_err(aws_error("s3:GetBucketVersioning"))?.status;
+    Ok(status == Some(BucketVersioningStatus::Enabled))
+}
+
 /// S3's header `x-amz-expiration`, which says when and by which lifecycle rule a file will be deleted. This needs no KMS key.
 pub async fn expiration(
     aws: &Aws,
@@ -120,21 +128,27 @@ pub async fn read(
 ) -> Result<Vec<u8>, AwsError> {
     let append = |contents: &mut Vec<u8>, bytes: &[u8]| {
         contents.extend(bytes.iter().take(bytes_max - contents.len()));
-        Ok(contents.len() < bytes_max)
+        contents.len() < bytes_max
     };
-    receive(aws, folder, file, || Ok(Vec::new()), append).await
+    receive(aws, folder, file, Vec::new, append).await
 }
 
-/// Downloads a file to a temporary file without a name.
-///
-/// # Errors
-///
-/// Also if the disk is full. That error isn't temporary.
-pub async fn download(aws: &Aws, folder: &S3Folder, file: &str) -> Result<File, AwsError> {
-    let append = |file: &mut File, bytes: &[u8]| file.write_all(bytes).map(|()| true);
-    let mut file = receive(aws, folder, file, tempfile::tempfile, append).await?;
-    file.rewind().map_err(disk_error)?;
-    Ok(file)
+/// Downloads a file to a temporary file without a name. The inner error is one of the disk, for example that it is full.
+pub async fn download(
+    aws: &Aws,
+    folder: &S3Folder,
+    file: &str,
+) -> Result<io::Result<File>, AwsError> {
+    let append = |target: &mut io::Result<File>, bytes: &[u8]| {
+        if let Ok(file) = target
+            && let Err(error) = file.write_all(bytes)
+        {
+            *target = Err(error);
+        }
+        target.is_ok()
+    };
+    let file = receive(aws, folder, file, tempfile::tempfile, append).await?;
+    Ok(file.and_then(|mut file| file.rewind().map(|()| file)))
 }
 
 /// Passes the parts of a file to `append`, as long as that returns `true`. Each attempt begins with a new target.
@@ -142,18 +156,18 @@ async fn receive<T>(
     aws: &Aws,
     folder: &S3Folder,
     file: &str,
-    new_target: impl Fn() -> io::Result<T>,
-    append: impl Fn(&mut T, &[u8]) -> io::Result<bool>,
+    new_target: impl Fn() -> T,
+    append: impl Fn(&mut T, &[u8]) -> bool,
 ) -> Result<T, AwsError> {
     let get = client(aws, folder).get_object().bucket(&folder.bucket);
     let get = get.key(format!("{}{file}", folder.prefix));
     let attempt = || async {
         let mut body = get.clone().send().await.map_err(aws_error(GET))?.body;
-        let mut target = new_target().map_err(disk_error)?;
+        let mut target = new_target();
         while let Some(bytes) = body.next().await {
             let bytes = bytes.map_err(|error| AwsError::transient(GET, error.to_string()))?;
             aws.count_transferred(bytes.len());
-            if !append(&mut target, &bytes).map_err(disk_error)? {
+            if !append(&mut target, &bytes) {
                 break;
             }
         }
@@ -162,13 +176,6 @@ async fn receive<T>(
     // The SDK doesn't try again if the connection breaks in the middle of a file.
     let is_broken = |error: &AwsError| error.code.is_none() && error.is_transient;
     attempt.retry(ConstantBuilder::new()).when(is_broken).await
-}
-
-fn disk_error(error: io::Error) -> AwsError {
-    AwsError::lasting(
-        GET,
-        format!("the download can't be written to a temporary file: {error}"),
-    )
 }
 
 /// A client for the Region of a folder's bucket, if an earlier listing has shown it.

@@ -25,10 +25,12 @@ const KEPT_BYTES_MAX: u64 = 1 << 30;
 pub struct Catalog<'a> {
     pub(crate) aws: &'a Aws,
     pub(crate) records: Records<'a>,
+    /// Whether this runs in the command, and not in a Lambda function.
+    pub(crate) is_local: bool,
     /// The cluster's name.
     pub cluster: ClusterName,
     /// Of the backups that were read, the one that is most likely to be opened next.
-    kept: Option<(Backup, Opened)>,
+    pub(crate) kept: Option<(Backup, Opened)>,
     /// The backups, and what is known about them.
     pub backups: Backups,
     /// All snapshots of the cluster.
@@ -76,6 +78,7 @@ impl<'a> Catalog<'a> {
         Ok(Self {
             aws,
             records,
+            is_local: settings.is_local(),
             cluster: cluster.clone(),
             kept: None,
             backups,
@@ -90,7 +93,7 @@ impl<'a> Catalog<'a> {
     pub async fn read_newest(
         &mut self,
         is_allowed: impl Fn(&Backup, Option<&Facts>) -> bool,
-    ) -> Result<Backups, AwsError> {
+    ) -> Result<Backups, Problem> {
         loop {
             let all = &self.backups;
             let allowed = all.filter(|backup| is_allowed(backup, all.facts(backup)));
@@ -102,7 +105,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Opens a backup, whatever is remembered about it. `None` if it isn't good.
-    pub async fn open(&mut self, backup: &Backup) -> Result<Option<Opened>, AwsError> {
+    pub async fn open(&mut self, backup: &Backup) -> Result<Option<Opened>, Problem> {
         if self
             .kept
             .as_ref()
@@ -115,7 +118,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// What is in a backup, if it is good. Only reads it if nobody has read it yet.
-    pub async fn facts(&mut self, backup: &Backup) -> Result<Option<&Facts>, AwsError> {
+    pub async fn facts(&mut self, backup: &Backup) -> Result<Option<&Facts>, Problem> {
         if !backup.is_pending && !self.backups.known.contains_key(&backup.id) {
             self.read(backup).await?;
         }
@@ -126,11 +129,17 @@ impl<'a> Catalog<'a> {
     ///
     /// # Errors
     ///
-    /// After a temporary failure of EBS, such as throttling. A missing permission is a verdict.
-    async fn read(&mut self, backup: &Backup) -> Result<(), AwsError> {
+    /// After a temporary failure of EBS, such as throttling, and if our own disk fails. A missing permission is a verdict.
+    async fn read(&mut self, backup: &Backup) -> Result<(), Problem> {
         self.kept
             .take_if(|(_, kept)| kept.facts.size_bytes > KEPT_BYTES_MAX);
-        let verdict = match self.fetch(backup).await {
+        let mut fetched = self.fetch(backup).await;
+        if matches!(fetched, Err(OpenError::Data(ReadError::DiskFull)))
+            && self.kept.take().is_some()
+        {
+            fetched = self.fetch(backup).await;
+        }
+        let verdict = match fetched {
             Ok(opened) => {
                 let facts = opened.facts.clone();
                 let is_better = |(kept, other): &(Backup, Opened)| {
@@ -142,7 +151,10 @@ impl<'a> Catalog<'a> {
                 Verdict::Good(facts)
             }
             Err(OpenError::Data(ReadError::Damaged(reason))) => Verdict::Damaged(shown(&reason)),
-            Err(OpenError::Data(error)) => Verdict::Unreadable(shown(&error.to_string())),
+            Err(OpenError::Data(ReadError::Unsupported(reason))) => {
+                Verdict::Unreadable(shown(&reason))
+            }
+            Err(OpenError::Data(error)) => return Err(self.disk_problem(error)),
             Err(OpenError::Aws(error))
                 if error.is_transient && backup.source == Source::StateStore =>
             {
@@ -152,11 +164,11 @@ impl<'a> Catalog<'a> {
                     .retain(|other| other.source != Source::StateStore || other.id == backup.id);
                 Verdict::Unreadable(self.state_store.failure.insert(error).to_string())
             }
-            Err(OpenError::Aws(error)) if error.is_transient => return Err(error),
+            Err(OpenError::Aws(error)) if error.is_transient => return Err(error.into()),
             Err(OpenError::Aws(error)) => Verdict::Unreadable(error.to_string()),
         };
         tracing::info!(backup = %backup.id, is_good = matches!(verdict, Verdict::Good(_)), "backup read");
-        self.remember(&backup.id, verdict).await
+        Ok(self.remember(&backup.id, verdict).await?)
     }
 
     async fn fetch(&self, backup: &Backup) -> Result<Opened, OpenError> {

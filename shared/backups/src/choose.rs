@@ -5,7 +5,7 @@ use etcd_backup_core::backup::{Backup, Doubt, Facts, Next, Verdict};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::event::Event;
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
-use etcd_backup_core::problem::{NoBackup, Problem};
+use etcd_backup_core::problem::{NoBackup, Problem, SetAside};
 use etcd_backup_core::tags::{CLUSTER, RESTORE, cluster_of};
 use etcd_backup_core::text::Limited;
 use etcd_backup_core::warning::{Doubtful, Warning};
@@ -31,13 +31,29 @@ pub struct Choice {
 ///
 /// If there is no good backup, or if it is doubtful and the event doesn't ask for it.
 pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
-    let mut choice = newest(catalog, event).await?;
-    let doubts = doubts(catalog, event, &choice.backup).await?;
-    choice.warnings.splice(..0, doubts);
-    choice
-        .warnings
-        .extend(other_encryption_keys(catalog, &choice.opened.facts).await?);
-    Ok(choice)
+    loop {
+        let Choice {
+            backup,
+            opened,
+            mut warnings,
+        } = newest(catalog, event).await?;
+        // Other backups may be read now, and the disk may only have room for one.
+        let facts = opened.facts.clone();
+        catalog.kept = Some((backup.clone(), opened));
+        warnings.splice(..0, doubts(catalog, event, &backup).await?);
+        warnings.extend(other_encryption_keys(catalog, &facts).await?);
+        if let Some(opened) = catalog
+            .open(&backup)
+            .await?
+            .filter(|opened| opened.facts == facts)
+        {
+            return Ok(Choice {
+                backup,
+                opened,
+                warnings,
+            });
+        }
+    }
 }
 
 /// Like [`choose`], but doesn't ask whether etcd had lost its data before that backup.
@@ -62,6 +78,7 @@ pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
                 _ => Problem::NoBackup(Box::new(NoBackup {
                     unusable: allowed.unusable(None),
                     has_unreadable: allowed.has_unreadable(),
+                    set_aside: SetAside::find(&catalog.snapshots),
                     has_volumes: false,
                     lacks_state_store: catalog.state_store.searched.is_empty(),
                     state_store_failure: catalog.state_store.failure.clone(),
@@ -156,7 +173,7 @@ async fn doubts(
             Doubt::Yes(None) => break Some(doubtful(None)),
             Doubt::Yes(Some(last)) => {
                 break Some(doubtful(Some(
-                    newest_of_same_cluster(last.clone(), catalog).await?,
+                    newest_of_same_cluster(last.clone(), event, catalog).await?,
                 )));
             }
         }
@@ -180,14 +197,18 @@ async fn doubts(
     Ok(warnings)
 }
 
-/// The backup with the newest data of a Kubernetes cluster. Its last backup may be of a member that was cut off.
+/// The backup with the newest data of a Kubernetes cluster.
+///
+/// Its last backup before the loss may be of a member that was cut off, and other members may have kept their data.
 async fn newest_of_same_cluster(
     last: Backup,
+    event: &Event,
     catalog: &mut Catalog<'_>,
 ) -> Result<Backup, Problem> {
     let own = catalog.backups.facts(&last).cloned().unwrap_or_default();
-    let is_same = |backup: &Backup, facts: Option<&Facts>| {
-        backup.at <= last.at && facts.is_none_or(|facts| !facts.is_other_cluster(&own))
+    let is_same = |backup: &Backup, facts: Option<&Facts>| match facts {
+        Some(facts) => !facts.is_other_cluster(&own) && is_from_before(backup, event.at),
+        None => backup.at <= last.at,
     };
     match catalog.read_newest(is_same).await?.newest() {
         Next::Take(backup, _) => Ok(backup.clone()),

@@ -7,6 +7,7 @@
 
 pub mod catalog;
 pub mod choose;
+mod disk;
 pub mod objects;
 pub mod read;
 pub mod records;

@@ -85,7 +85,7 @@ pub async fn kops_backup(
         ..VolumeInfo::default()
     };
     let file = s3::download(aws, &folder.location, &format!("{name}/etcd.backup.gz")).await?;
-    Ok(in_thread(move || examine(unpack_kops_backup(file)?, info, at)).await?)
+    Ok(in_thread(move || examine(unpack_kops_backup(file?)?, info, at)).await?)
 }
 
 /// Does work that takes long on a thread of its own. A panic becomes an error.

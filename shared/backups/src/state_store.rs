@@ -9,8 +9,11 @@ use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MAIN};
 use etcd_backup_core::settings::{S3Folder, Settings};
 use etcd_backup_core::state_store::{Spec, StateStore, version};
 use etcd_backup_core::warning::Warning;
+use etcd_data::ReadError;
 use futures::future::{join_all, try_join_all};
 use serde_json::Value;
+
+use crate::read::OpenError;
 
 /// The etcd clusters that kops can create. Without its spec, each of them is looked for.
 const ETCD_CLUSTERS: [&str; 4] = [MAIN, "events", "cilium", "leases"];
@@ -93,12 +96,15 @@ async fn read_one(
     let folders = locations
         .into_iter()
         .map(|(name, location)| read_folder(aws, cluster, name, location));
-    let folders = try_join_all(folders).await?;
+    let (folders, mut archived): (Vec<_>, Vec<_>) =
+        try_join_all(folders).await?.into_iter().unzip();
+    archived.extend(
+        keys.iter()
+            .map(|keys| archived_in(&private_keys, keys, |_| true)),
+    );
 
     let has_keys = keys.as_ref().is_ok_and(|keys| !keys.is_empty());
-    let lacks_keys = keys
-        .as_ref()
-        .is_ok_and(|keys| keys.is_empty() || keys.values().any(|key| key.is_archived));
+    let lacks_keys = keys.as_ref().is_ok_and(BTreeMap::is_empty);
     warnings.extend(keys.err().map(Warning::PrivateKeysUnknown));
     let has_files = has_keys || spec.is_some() || folders.iter().any(Folder::exists);
     Ok(StateStore {
@@ -106,6 +112,7 @@ async fn read_one(
         spec,
         folders,
         missing_private_keys: lacks_keys.then_some(private_keys),
+        archived: archived.into_iter().flatten().collect(),
         warnings,
         ..StateStore::default()
     })
@@ -127,13 +134,30 @@ async fn read_spec(aws: &Aws, home: &S3Folder) -> Result<Option<Spec>, Box<Warni
     Ok(Some(spec.ok_or(Warning::SpecUnread(None))?))
 }
 
+/// Those of the needed files in a folder that nobody can read before S3 has restored them.
+fn archived_in(
+    folder: &S3Folder,
+    files: &BTreeMap<String, s3::Listed>,
+    is_needed: impl Fn(&str) -> bool,
+) -> Vec<(S3Folder, String)> {
+    let archived = files
+        .iter()
+        .filter(|(file, listed)| listed.is_archived && is_needed(file));
+    archived
+        .map(|(file, _)| (folder.clone(), file.clone()))
+        .collect()
+}
+
+/// Also returns the control files that are archived.
 async fn read_folder(
     aws: &Aws,
     cluster: &ClusterName,
     etcd_cluster: EtcdClusterName,
     location: S3Folder,
-) -> Result<Folder, AwsError> {
-    let files: BTreeSet<String> = s3::list(aws, &location, "").await?.into_keys().collect();
+) -> Result<(Folder, Vec<(S3Folder, String)>), AwsError> {
+    let listed = s3::list(aws, &location, "").await?;
+    let archived = archived_in(&location, &listed, |file| [CREATED, SPEC].contains(&file));
+    let files: BTreeSet<String> = listed.into_keys().collect();
     let mut expirations = BTreeMap::new();
     for file in [CREATED, SPEC]
         .into_iter()
@@ -142,24 +166,33 @@ async fn read_folder(
         let header = s3::expiration(aws, &location, file).await?;
         expirations.extend(header.map(|header| (file.to_owned(), header)));
     }
-    Ok(Folder {
+    let folder = Folder {
         cluster: cluster.clone(),
         etcd_cluster,
         location,
         files,
         expirations,
-    })
+    };
+    Ok((folder, archived))
 }
 
 /// The version of etcd in a JSON file of etcd-manager: the spec of an etcd cluster, or the description of a backup.
 ///
 /// In a description, the version that ran is at the top. The one in `clusterSpec` is only the wanted one.
+///
+/// # Errors
+///
+/// Also if the file is so large that etcd-manager can't have written it.
 pub async fn etcd_version(
     aws: &Aws,
     folder: &Folder,
     file: &str,
-) -> Result<Option<String>, AwsError> {
+) -> Result<Option<String>, OpenError> {
     let json = s3::read(aws, &folder.location, file, JSON_BYTES_MAX).await?;
+    if json.len() == JSON_BYTES_MAX {
+        let message = "Its description is too large, so etcd-manager hasn't written it.";
+        return Err(ReadError::Damaged(message.to_owned()).into());
+    }
     let json: Value = serde_json::from_slice(&json).unwrap_or_default();
     let text = json["etcdVersion"]
         .as_str()

@@ -119,6 +119,12 @@ impl Commands {
         self.with_account(Command::new("aws").words(operation))
     }
 
+    /// A command of the AWS CLI for S3: `commands.s3("s3 rm")`. It names no Region, because a bucket may be in any.
+    pub fn s3(&self, operation: &'static str) -> Command {
+        let command = Command::new("aws").words(operation);
+        command.optional("--profile", self.profile.as_ref())
+    }
+
     /// The command that terminates instances.
     pub fn terminate(&self, instances: impl IntoIterator<Item: Display>) -> Command {
         let terminate = self.aws("ec2 terminate-instances");

@@ -52,6 +52,8 @@ pub enum ErrorKind {
     RestoreNotFound,
     /// EC2 could not create a volume.
     VolumeFailed,
+    /// The disk for temporary files has no room for a backup, or for the database that a restore writes.
+    DiskTooSmall,
     /// No backup has the namespace or the objects that `undelete` looks for.
     NamespaceNotFound,
     /// The backup has no such kind or object.

@@ -57,7 +57,7 @@ pub struct FolderProblem {
     may_run_kops: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 enum Fault {
     CommandWaits,
     CreatedMissing,
@@ -144,6 +144,11 @@ impl Folder {
 }
 
 impl FolderProblem {
+    /// A name that is the same for all folders with this problem.
+    pub fn cause(&self) -> &'static str {
+        (&self.fault).into()
+    }
+
     /// How dangerous it is.
     pub fn risk(&self) -> Risk {
         match self.fault {
@@ -207,12 +212,12 @@ impl FolderProblem {
         match self.fault {
             Fault::CommandWaits => format!(
                 "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:\n{}",
-                self.script(self.deletions())
+                self.script(self.deletions(commands))
             ),
             Fault::CreatedMissing => format!(
                 "Write the file at once:\n{}\nThen check whether your data is still there. If it isn't, restore a backup from \
                  before the loss:\nkubectl get namespaces",
-                self.script(vec![WRITE_CREATED.to_owned()])
+                self.script(vec![write_created(commands)])
             ),
             Fault::SpecMissing => format!(
                 "Write both files again, because the other one is probably as old. {repair}"
@@ -227,7 +232,8 @@ impl FolderProblem {
             ),
             Fault::Expires(_) => format!(
                 "Remove the rule, or limit it to another prefix. This shows the rules:\n{}",
-                Command::new("aws s3api get-bucket-lifecycle-configuration")
+                commands
+                    .s3("s3api get-bucket-lifecycle-configuration")
                     .option("--bucket", &location.bucket)
             ),
             Fault::BackupOverdue => format!(
@@ -244,21 +250,19 @@ impl FolderProblem {
 
     /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
     fn repair(&self, commands: &Commands) -> String {
-        let mut steps = self.deletions();
-        steps.extend(
-            [
-                WRITE_CREATED,
-                "sleep 60",
-                r#"aws s3 ls "$E"/control/etcd-cluster-created"#,
-            ]
-            .map(str::to_owned),
-        );
+        let mut steps = self.deletions(commands);
+        let (list, copy) = (commands.s3("s3 ls"), commands.s3("s3 cp"));
+        steps.extend([
+            write_created(commands),
+            "sleep 60".to_owned(),
+            format!(r#"{list} "$E"/{CREATED}"#),
+        ]);
         let and_then = if let Some(newest) = &self.newest_backup {
             let meta = quoted(&format!("{}{BACKUP}", newest.id));
             steps.push(format!(
-                r#"SPEC=$(aws s3 cp "$E"/{meta} - | jq -ce .clusterSpec)"#
+                r#"SPEC=$({copy} "$E"/{meta} - | jq -ce .clusterSpec)"#
             ));
-            steps.push(r#"echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec"#.to_owned());
+            steps.push(format!(r#"echo "$SPEC" | {copy} - "$E"/{SPEC}"#));
             String::new()
         } else if self.may_run_kops {
             format!(
@@ -279,10 +283,10 @@ impl FolderProblem {
         )
     }
 
-    fn deletions(&self) -> Vec<String> {
-        let commands = self.commands.iter();
-        commands
-            .map(|path| format!(r#"aws s3 rm "$E"/{}"#, quoted(path)))
+    fn deletions(&self, commands: &Commands) -> Vec<String> {
+        let paths = self.commands.iter();
+        paths
+            .map(|path| format!(r#"{} "$E"/{}"#, commands.s3("s3 rm"), quoted(path)))
             .collect()
     }
 
@@ -297,7 +301,10 @@ impl FolderProblem {
 }
 
 /// `date +%N` doesn't exist on macOS.
-const WRITE_CREATED: &str = r#"echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created"#;
+fn write_created(commands: &Commands) -> String {
+    let copy = commands.s3("s3 cp");
+    format!(r#"echo "{{\"timestamp\":$(date +%s)000000000}}" | {copy} - "$E"/{CREATED}"#)
+}
 
 #[cfg(test)]
 mod tests {
@@ -324,6 +331,22 @@ mod tests {
             files: files.map(str::to_owned).into(),
             expirations: BTreeMap::new(),
         }
+    }
+
+    #[test]
+    fn every_call_of_the_aws_cli_has_the_profile() {
+        let mut folder = healthy();
+        folder.files.retain(|file| !file.starts_with("control/"));
+        folder.files.insert("control/1/_command.json".to_owned());
+        let commands = Commands {
+            profile: Some("ops".to_owned()),
+            ..Commands::default()
+        };
+        let problems = folder.problems(false, NOW.parse().unwrap());
+        let text = String::from_iter(problems.iter().map(|it| it.next_step(&commands)));
+        let calls = text.matches("aws s3").count();
+        assert!(calls >= 5, "{text}");
+        assert_eq!(text.matches("--profile ops").count(), calls, "{text}");
     }
 
     /// The problems after a change to a healthy folder.

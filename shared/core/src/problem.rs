@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::backup::Unusable;
-use crate::cluster::Attachment;
+use crate::cluster::SnapshotState::{Archived, Completed, Pending};
+use crate::cluster::{Attachment, Snapshot};
 use crate::command::{Command, Commands};
 use crate::corrections::{WrongTags, create_tags, delete_tags, keep_volume};
 use crate::error::{AwsError, Error, ErrorKind};
@@ -16,8 +17,10 @@ use crate::event::{Action, Event};
 use crate::folder::FolderProblem;
 use crate::ids::{BackupId, ClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
 use crate::record::ENTRIES_MAX;
+use crate::schedule::utc;
 use crate::settings::S3Folder;
-use crate::tags::{CLUSTER, Tags, cluster_tag_specification};
+use crate::state_store::ArchivedFiles;
+use crate::tags::{CLUSTER, Tags, cluster_tag_specification, owner};
 use crate::text::{Limited, list, shown};
 use crate::warning::{Doubtful, Warning};
 
@@ -38,8 +41,11 @@ pub enum Problem {
     NoWayBack(RestoreId),
     TooFewCopies(Vec<MemberKey>),
     EtcdVersionUnknown,
+    DiskTooSmall(Box<SmallDisk>),
+    DiskFailed(String),
     // The members
     MembersUnknown,
+    PlanTooLarge,
     ZonesUnknown(BTreeSet<SmolStr>),
     UnknownMember(String, BTreeSet<SmolStr>),
     NoMasterInZone {
@@ -56,6 +62,7 @@ pub enum Problem {
     StateStoreEmpty(Vec<S3Folder>),
     SeveralStateStores(Vec<S3Folder>),
     NoPrivateKeys(S3Folder),
+    FilesArchived(ArchivedFiles),
     Folder(Box<FolderProblem>),
     // Events that don't fit
     PlanOutdated(Box<Event>, RestoreId, Outdated),
@@ -66,7 +73,7 @@ pub enum Problem {
     NothingToBackUp,
     // During a restore
     BackupChanged(Unusable),
-    DiskFailed(String),
+    DataRefused(String),
     WriteRefused(AwsError),
     CreationRefused(AwsError),
     VolumesFailed(BTreeSet<MemberKey>),
@@ -81,6 +88,8 @@ pub struct NoBackup {
     pub unusable: Unusable,
     /// Whether one of them may be good, but can't be read.
     pub has_unreadable: bool,
+    /// The snapshots that were not tried.
+    pub set_aside: SetAside,
     /// Whether volumes of `main` still exist.
     pub has_volumes: bool,
     /// Whether no state store is configured.
@@ -89,6 +98,79 @@ pub struct NoBackup {
     pub state_store_failure: Option<AwsError>,
     /// What else may hide backups of kops, such as a place that the functions may not read.
     pub state_store_warnings: Vec<Warning>,
+}
+
+/// A disk for temporary files that is too small.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SmallDisk {
+    /// What the restore needs, and what the disk has room for. `None` if the disk got full before that was known.
+    pub bytes: Option<(u64, u64)>,
+    /// The folder for temporary files. `None` in a Lambda function, whose disk can't be any larger.
+    pub local_folder: Option<String>,
+    /// The cluster's state store, which a command with `--local` must name.
+    pub state_store: Option<String>,
+}
+
+/// The snapshots of `main` that no plan takes by itself, newest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAside {
+    copies: Limited<(Timestamp, SnapshotId), 6>,
+    archived: Limited<(Timestamp, SnapshotId), 6>,
+}
+
+impl SetAside {
+    /// Finds them among the snapshots of a cluster.
+    pub fn find(snapshots: &[Snapshot]) -> Self {
+        // A person may have given a copy only the tag of its cluster.
+        let may_be_main = |snapshot: &&Snapshot| match owner(&snapshot.tags) {
+            Some((_, key)) => key.is_main(),
+            None => snapshot.tags.keys().eq([CLUSTER]),
+        };
+        let newest = |condition: fn(&&Snapshot) -> bool| {
+            let found = snapshots.iter().filter(may_be_main).filter(condition);
+            let found = found.map(|snapshot| (snapshot.started, snapshot.id.clone()));
+            found.sorted().rev().collect()
+        };
+        Self {
+            copies: newest(|it| it.is_copy() && [Pending, Completed].contains(&it.state)),
+            archived: newest(|it| it.state == Archived),
+        }
+    }
+
+    /// Names them, with the commands for the newest ones. `None` if there are none. `event` asks for a plan.
+    pub fn text(&self, event: &Event, commands: &Commands) -> Option<String> {
+        let line = |(at, id): &(Timestamp, SnapshotId)| format!("  {}  {id}", utc(*at));
+        let plan =
+            |id: &SnapshotId| commands.send(&event.with_backup(&BackupId::Snapshot(id.clone())));
+        let copies = self.copies.items.first().map(|(_, id)| {
+            format!(
+                "These snapshots are copies. A plan only takes one that you name, because its data is older than its \
+                 time:\n{}\nTo plan the restore of the first one:\n{}",
+                self.copies.lines(line),
+                plan(id)
+            )
+        });
+        let archived = self.archived.items.first().map(|(_, id)| {
+            format!(
+                "These snapshots are archived:\n{}\nBring the first one back, which can take 72 hours:\n{}\nThen plan its \
+                 restore:\n{}",
+                self.archived.lines(line),
+                unarchive(id, commands),
+                plan(id)
+            )
+        });
+        copies
+            .into_iter()
+            .chain(archived)
+            .reduce(|a, b| format!("{a}\n{b}"))
+    }
+}
+
+fn unarchive(id: &SnapshotId, commands: &Commands) -> Command {
+    let restore = commands.aws("ec2 restore-snapshot-tier");
+    restore
+        .option("--snapshot-id", id)
+        .words("--permanent-restore")
 }
 
 /// A volume that masters would find beside those of the restore.
@@ -170,7 +252,9 @@ impl Problem {
     pub fn kind(&self) -> ErrorKind {
         use Problem::*;
         match self {
-            Aws(_) | WriteRefused(_) | CreationRefused(_) | CheckUnfinished => ErrorKind::AwsError,
+            Aws(_) | WriteRefused(_) | CreationRefused(_) | PlanTooLarge | CheckUnfinished => {
+                ErrorKind::AwsError
+            }
             ClusterNotFound(_) => ErrorKind::ClusterNotFound,
             NoBackup(_) | SnapshotPending(_) | NoWayBack(_) | TooFewCopies(_)
             | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
@@ -190,11 +274,14 @@ impl Problem {
             | StateStoreEmpty(_)
             | SeveralStateStores(_)
             | NoPrivateKeys(_)
+            | FilesArchived(_)
             | Folder(_) => ErrorKind::StateStoreUnsafe,
             PlanOutdated(..) | BackupChanged(_) => ErrorKind::PlanOutdated,
             RestoreNotFound(_) | NeverRestored | NothingToCancel => ErrorKind::RestoreNotFound,
             TooLateToCancel(_) => ErrorKind::RestoreInProgress,
-            DiskFailed(_) | VolumesFailed(_) | ReadBackDiffers(_) => ErrorKind::VolumeFailed,
+            VolumesFailed(_) | ReadBackDiffers(_) | DataRefused(_) => ErrorKind::VolumeFailed,
+            DiskTooSmall(_) => ErrorKind::DiskTooSmall,
+            DiskFailed(_) => ErrorKind::FileError,
         }
     }
 
@@ -233,7 +320,7 @@ impl Problem {
             Self::SnapshotPending(id) => format!("EC2 is still writing the snapshot {id}. Try again in a few minutes."),
             Self::SnapshotArchived(id) => format!(
                 "backup: {id} has failed or is archived. If it is archived, restore it first:\n{}",
-                commands.aws("ec2 restore-snapshot-tier").option("--snapshot-id", id).words("--permanent-restore")
+                unarchive(id, commands)
             ),
             Self::SnapshotUntagged(id) => format!(
                 "backup: {id} may only be read if a tag names its cluster. Add the tag, and try again:\n{}",
@@ -258,6 +345,10 @@ impl Problem {
             Self::MembersUnknown => format!(
                 "It is unknown which etcd members {cluster} has. Create blank volumes, and try again:\n{}",
                 Command::kops_update(cluster)
+            ),
+            Self::PlanTooLarge => format!(
+                "{cluster} has so many etcd volumes, or they have so many long tags, that a restore can't be recorded. Remove \
+                 the tags of volumes that aren't members, or long tags that you don't need."
             ),
             Self::ZonesUnknown(members) => format!(
                 "The cluster has neither etcd volumes nor autoscaling groups of masters, so it is unknown in which availability \
@@ -293,16 +384,30 @@ impl Problem {
                  store, name that with --state and --local, or add it to the stack's parameter StateStore. Otherwise the files \
                  are gone. {}",
                 list(stores),
-                stores.first().map_or_else(String::new, |store| bring_back(&store.join(cluster.as_str())))
+                stores.first().map_or_else(String::new, |store| bring_back(&store.join(cluster.as_str()), commands))
             ),
             Self::SeveralStateStores(stores) => format!(
                 "Several state stores have files of {cluster}: {}. Whoever may write to one of them could supply the data of \
                  the restore. Name only the right one with --state and --local, or delete the cluster's folder in the others.",
                 list(stores)
             ),
+            Self::FilesArchived(files) => format!(
+                "Private keys or control files of {cluster} are in the storage class GLACIER or DEEP_ARCHIVE, where new masters \
+                 can't read them. Remove the bucket's lifecycle rule that moves them there. Then ask S3 for them, which takes \
+                 hours:\n{}\nWhen they are back, change their storage class:\n{}",
+                files.lines(|(folder, file)| commands.s3("s3api restore-object")
+                    .option("--bucket", &folder.bucket)
+                    .option("--key", format!("{}{file}", folder.prefix))
+                    .words("--restore-request Days=7")
+                    .to_string()),
+                files.lines(|(folder, file)| {
+                    let url = format!("{}/{file}", folder.url());
+                    commands.s3("s3 cp").arg(&url).arg(&url).words("--storage-class STANDARD").to_string()
+                })
+            ),
             Self::NoPrivateKeys(folder) => format!(
                 "The state store has no private keys of {cluster} in {folder}, so new masters can't boot. {}",
-                bring_back(folder)
+                bring_back(folder, commands)
             ),
             Self::Folder(problem) => format!("{} {}", problem.message(), problem.next_step(commands)),
             Self::PlanOutdated(event, id, why) => format!("The plan {id} {why}. To make a new one:\n{}", commands.send(event)),
@@ -328,7 +433,9 @@ impl Problem {
                  and carry it out:\n{}",
                 commands.send(event)
             ),
-            Self::DiskFailed(reason) => format!("The new data can't be written to a temporary file: {reason}"),
+            Self::DiskTooSmall(disk) => disk.text(event, commands),
+            Self::DiskFailed(reason) => format!("A temporary file can't be written or read: {}", shown(reason)),
+            Self::DataRefused(reason) => format!("The data can't be put on a new volume: {}", shown(reason)),
             Self::WriteRefused(error) => format!("{error}\n{}\n{}", other_key(event, commands), offer_copy(event, commands)),
             Self::CreationRefused(error) => format!("{error}\n{}", other_key(event, commands)),
             Self::VolumesFailed(keys) => format!(
@@ -371,12 +478,41 @@ impl NoBackup {
                 "The etcd volumes still exist. To take a backup of them:\n{backup}"
             ));
         }
-        lines.push(if self.has_unreadable {
-            offer_copy(event, commands)
-        } else {
-            other_places(cluster, commands)
-        });
+        lines.extend(self.set_aside.text(event, commands));
+        if self.has_unreadable {
+            lines.push(offer_copy(event, commands));
+        } else if self.set_aside == SetAside::default() {
+            lines.push(other_places(cluster, commands));
+        }
         lines.join("\n") + &state_store_note(self.state_store_failure.as_ref())
+    }
+}
+
+impl SmallDisk {
+    fn text(&self, event: &Event, commands: &Commands) -> String {
+        let what = match self.bytes {
+            Some((needed, room)) => format!(
+                "The restore needs {} MiB for temporary files, for the backup and a new database, but there is only room for {} MiB",
+                needed.div_ceil(1 << 20),
+                room >> 20
+            ),
+            None => "The database of etcd doesn't fit on the disk for temporary files".to_owned(),
+        };
+        if let Some(folder) = &self.local_folder {
+            return format!(
+                "{what} in {}. Make room there, or set TMPDIR to a folder on a larger disk, and try again.",
+                shown(folder)
+            );
+        }
+        let local = Commands {
+            is_local: true,
+            state: self.state_store.clone(),
+            ..commands.clone()
+        };
+        format!(
+            "{what} in Lambda. Restore with --local instead, on a computer that has room for the database twice:\n{}",
+            local.send(event)
+        )
     }
 }
 
@@ -481,7 +617,7 @@ fn offer_copy(event: &Event, commands: &Commands) -> String {
     )
 }
 
-fn other_key(event: &Event, commands: &Commands) -> String {
+pub(crate) fn other_key(event: &Event, commands: &Commands) -> String {
     let with_key = Event {
         kms_key_id: Some("alias/aws/ebs".to_owned()),
         ..event.clone()
@@ -493,8 +629,9 @@ fn other_key(event: &Event, commands: &Commands) -> String {
 }
 
 /// How to get the deleted files of a folder back.
-fn bring_back(folder: &S3Folder) -> String {
-    let markers = Command::new("aws s3api list-object-versions")
+fn bring_back(folder: &S3Folder, commands: &Commands) -> String {
+    let markers = commands
+        .s3("s3api list-object-versions")
         .option("--bucket", &folder.bucket)
         .option("--prefix", &folder.prefix);
     format!(

@@ -4,7 +4,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::answer::{ChosenBackup, MemberStatus, Status};
-use crate::backup::Source;
+use crate::backup::{CLOCK_SKEW_MAX, Source};
 use crate::command::{Command, Commands};
 use crate::event::{Action, Event};
 use crate::ids::BackupId;
@@ -17,8 +17,10 @@ use crate::step::{Step, Wait, progress};
 use crate::tags::volume_name;
 use crate::text::{NO_KOPS, count, duration, list, with_age};
 
-/// After this time, the status says what to look at.
+/// After this time in one wait, the status says what to look at.
 const WAIT_IS_LONG: SignedDuration = SignedDuration::from_mins(5);
+/// It also does after this time in one stage, because steps that undo each other look like progress.
+const STAGE_IS_LONG: SignedDuration = SignedDuration::from_mins(10);
 
 /// Makes the answers about plans and restores.
 #[derive(Clone, Copy, Debug)]
@@ -145,7 +147,22 @@ impl Report<'_> {
     }
 
     fn plan_rows(self, plan: &Plan) -> Vec<Row> {
-        let mut rows = backup_rows(plan, &with_age(plan.backup.at, self.now));
+        // A member that was cut off, or an etcd that no longer served, has much older data than its backup.
+        let facts = plan.data.as_ref().map(|data| &data.facts);
+        let stale = facts
+            .filter(|facts| facts.has_leases && facts.data_at + CLOCK_SKEW_MAX < plan.backup.at);
+        let time = match stale {
+            Some(_) => plan.backup.at.strftime("%F %T UTC").to_string(),
+            None => with_age(plan.backup.at, self.now),
+        };
+        let mut rows = backup_rows(plan, &time);
+        rows.extend(stale.map(|facts| {
+            let age = with_age(facts.data_at, self.now);
+            (
+                "Data",
+                format!("{age}. It is older than the backup, and all later changes are lost"),
+            )
+        }));
         for name in plan
             .etcd_clusters()
             .into_iter()
@@ -219,24 +236,29 @@ impl Report<'_> {
     /// Warnings that say why a running restore makes no progress.
     fn delays(self, record: &Record<Restore>, restore: &Restore) -> Vec<String> {
         let mut delays = Vec::new();
-        if let Some(Step::Wait(wait)) = &restore.step
-            && self.now >= restore.progressed_at + WAIT_IS_LONG
-        {
+        let waits = matches!(restore.step, Some(Step::Wait(_)));
+        let is_slow = waits && self.now >= restore.progressed_at + WAIT_IS_LONG
+            || self.now >= restore.stage_began_at + STAGE_IS_LONG;
+        let outage = restore.outage.as_ref();
+        if let Some((since, error)) = restore.long_outage(self.now).or(outage.filter(|_| is_slow)) {
+            let (what, look_at) = match error.code {
+                Some(_) => ("refused", "the quotas of the account"),
+                None => ("not answered", "the network"),
+            };
             delays.push(format!(
-                "This takes unusually long. {}",
-                self.what_to_look_at(restore, wait)
-            ));
-        }
-        if let Some((since, error)) = restore.long_outage(self.now) {
-            delays.push(format!(
-                "Since {}, AWS has refused this: {error}",
+                "Since {}, AWS has {what} this: {error}\nIt is tried again. Check {look_at}, and look at the AWS Health \
+                 Dashboard.",
                 utc(*since)
             ));
+        } else if is_slow {
+            let advice = self.what_to_look_at(restore);
+            delays.push(format!("This takes unusually long. {advice}"));
         }
         if self.is_abandoned(record, restore) {
             let go_on = self.about(Action::Restore, &restore.plan);
             delays.push(format!(
-                "Nobody has worked on it for a while. This goes on with it:\n{go_on}"
+                "Nobody has worked on it for a while, or its record can't be saved. This goes on with it, or says why it \
+                 can't:\n{go_on}"
             ));
         }
         delays
@@ -252,8 +274,11 @@ impl Report<'_> {
         self.now >= worked_until + usual_gap && !restore.is_drill
     }
 
-    fn what_to_look_at(self, restore: &Restore, wait: &Wait) -> String {
+    fn what_to_look_at(self, restore: &Restore) -> String {
         let commands = self.commands;
+        let Some(Step::Wait(wait)) = &restore.step else {
+            return self.why_step_is_slow(restore);
+        };
         match wait {
             Wait::Snapshots(keys) => {
                 let ids = keys
@@ -279,14 +304,53 @@ impl Report<'_> {
                 let force = commands.aws("ec2 terminate-instances").words("--force");
                 format!("To speed it up:\n{}", force.list("--instance-ids", masters))
             }
-            Wait::Attachment(_) => format!(
-                "If new masters are running, read /var/log/etcd.log on one of them. Otherwise see why their autoscaling groups \
-                 can't launch them:\n{}",
-                commands
+            Wait::Attachment(_) => {
+                let activities = commands
                     .aws("autoscaling describe-scaling-activities")
-                    .words("--max-items 20")
+                    .words("--max-items 20");
+                if restore.empty_groups.is_empty() {
+                    return format!(
+                        "Read /var/log/etcd.log on a new master. This shows whether masters are replaced again and \
+                         again:\n{activities}"
+                    );
+                }
+                let of_group =
+                    |name: &String| activities.clone().option("--auto-scaling-group-name", name);
+                format!(
+                    "These autoscaling groups have no master. Check that their desired capacity isn't 0, and see why they \
+                     can't launch one:\n{}",
+                    restore
+                        .empty_groups
+                        .lines(|name| of_group(name).to_string())
+                )
+            }
+            Wait::Backups(_) => format!(
+                "Read /var/log/etcd.log on a master, and check the state store:\n{}",
+                commands.audit(Some(restore.plan.cluster()))
             ),
-            Wait::Backups(_) => "Read /var/log/etcd.log on a master.".to_owned(),
+        }
+    }
+
+    /// What to look at if a step that is no wait doesn't end, or is taken again and again.
+    fn why_step_is_slow(self, restore: &Restore) -> String {
+        let is_transfer = matches!(
+            restore.step,
+            None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_))
+        );
+        match (is_transfer, self.has_schedule) {
+            (true, true) => "A large database needs this time. If the progress begins anew again and again, the 15 minutes of \
+                             the function aren't enough. Then make a new plan with --local."
+                .to_owned(),
+            (true, false) => "A large database or a slow connection needs this time. If there is no progress, check the \
+                              network. It is fastest on an instance in the Region of the cluster."
+                .to_owned(),
+            (false, _) => format!(
+                "EC2 doesn't show a change, or another program undoes it. Look at the AWS Health Dashboard, and see in \
+                 CloudTrail who else changes these volumes or the masters:\n{}",
+                self.commands
+                    .aws("ec2 describe-volumes")
+                    .option("--filters", format!("Name=volume-id,Values={}", restore.old_volumes().chain(restore.new_volumes()).join(",")))
+            ),
         }
     }
 
@@ -402,6 +466,8 @@ impl Report<'_> {
         let Changes {
             unknown_nodes,
             moved_volumes,
+            created_volumes,
+            deleted_volumes,
             ..
         } = changes;
         let mut steps = Vec::new();
@@ -420,22 +486,42 @@ impl Report<'_> {
         }
         if !moved_volumes.is_empty() {
             let commands = moved_volumes.lines(|moved| {
-                let delete = Command::new("kubectl delete volumeattachment").arg(&moved.attachment);
-                let Some(instance) = &moved.instance else {
-                    return delete.to_string();
-                };
-                let detach = self
-                    .commands
-                    .aws("ec2 detach-volume")
-                    .option("--volume-id", &moved.id);
-                detach
-                    .option("--instance-id", instance)
-                    .and(delete)
-                    .to_string()
+                let detach = moved.instance.iter().map(|instance| {
+                    let detach = self.commands.aws("ec2 detach-volume");
+                    detach
+                        .option("--volume-id", &moved.id)
+                        .option("--instance-id", instance)
+                });
+                let delete = moved
+                    .attachment
+                    .iter()
+                    .map(|name| Command::new("kubectl delete volumeattachment").arg(name));
+                let command = detach.chain(delete).reduce(Command::and);
+                command.map_or_else(
+                    || format!("  {} is detached already", moved.id),
+                    |command| command.to_string(),
+                )
             });
             steps.push(format!(
-                "These volumes were attached to another node at the time of the backup. Detach them, so that Kubernetes attaches \
-                 them again:\n{commands}"
+                "These volumes of pods have moved since the backup. Detach them, so that Kubernetes attaches them \
+                 again:\n{commands}"
+            ));
+        }
+        if !deleted_volumes.is_empty() {
+            steps.push(format!(
+                "These volumes of pods were deleted since the backup, so their pods can't start. Delete their claims, or \
+                 create the volumes again from snapshots:\n{}",
+                deleted_volumes.lines(|(id, name)| format!("  {id} of the PersistentVolume {name}"))
+            ));
+        }
+        if !created_volumes.is_empty() {
+            steps.push(format!(
+                "These volumes of pods were created since the backup, so the cluster doesn't know them, and their claims \
+                 would get blank ones. To keep the data, first create a PersistentVolume for each:\n{}",
+                created_volumes.lines(|(id, claim)| match claim {
+                    Some(claim) => format!("  {id} of the claim {claim}"),
+                    None => format!("  {id}"),
+                })
             ));
         }
         steps
@@ -531,6 +617,11 @@ fn backup_rows(plan: &Plan, time: &str) -> Vec<Row> {
 /// What a restore will cost.
 fn change_rows(changes: &Changes) -> Vec<Row> {
     let nodes = match (changes.known_nodes, changes.unknown_nodes.total) {
+        _ if changes.are_nodes_unread => {
+            "They go on running, unless they are newer than the backup. Its nodes are encrypted or \
+                                          damaged, so these can't be counted"
+                .to_owned()
+        }
         (_, 0) => {
             "All other nodes go on running, and so do the pods that are in the backup".to_owned()
         }
@@ -541,12 +632,26 @@ fn change_rows(changes: &Changes) -> Vec<Row> {
         ),
     };
     let mut rows = vec![("Nodes", nodes)];
-    if !changes.moved_volumes.is_empty() {
-        let moved = count(changes.moved_volumes.total, "volume");
-        rows.push((
-            "Pods",
-            format!("{moved} moved to other nodes since the backup, and must be detached"),
-        ));
+    let volumes = [
+        (
+            changes.created_volumes.total,
+            "created since the backup, which the cluster won't know",
+        ),
+        (
+            changes.deleted_volumes.total,
+            "deleted since the backup, whose pods can't start",
+        ),
+        (
+            changes.moved_volumes.total,
+            "moved since the backup, which must be detached",
+        ),
+    ];
+    for (number, what) in volumes.into_iter().filter(|(number, _)| *number > 0) {
+        rows.push(("Pods", format!("{} {what}", count(number, "volume"))));
+    }
+    if changes.are_volumes_unread {
+        let unread = "The backup's volumes are encrypted or damaged, so it is unknown which have changed since";
+        rows.push(("Pods", unread.to_owned()));
     }
     rows
 }

@@ -12,6 +12,7 @@ use crate::ids::{InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
 use crate::plan::{Changes, Plan};
 use crate::problem::Problem;
 use crate::step::Step;
+use crate::text::Limited;
 use crate::warning::Warning;
 
 /// A restore ends after this time without progress. Otherwise it could overwrite a working cluster a month later.
@@ -58,6 +59,8 @@ pub struct Restore {
     pub taken_over: BTreeMap<VolumeId, MemberKey>,
     /// The masters to terminate. `None` until the old volumes are untagged.
     pub masters: Option<BTreeSet<InstanceId>>,
+    /// The autoscaling groups that had no master when it last waited for new ones.
+    pub empty_groups: Limited<String, 10>,
     /// The snapshot of each old volume of `main`. `None` if EC2 has refused it.
     pub way_back: BTreeMap<VolumeId, Option<SnapshotId>>,
     /// What has changed in EC2 since the backup, as of the time when the data was written.
@@ -169,6 +172,7 @@ impl Restore {
             volumes: volumes.collect(),
             taken_over: BTreeMap::new(),
             masters: None,
+            empty_groups: Limited::default(),
             way_back: BTreeMap::new(),
             changes: Changes::default(),
             serves: None,

@@ -8,7 +8,11 @@ use crate::folder::{Folder, Risk};
 use crate::ids::{EtcdClusterName, MemberKey, is_valid_name};
 use crate::problem::Problem;
 use crate::settings::S3Folder;
+use crate::text::Limited;
 use crate::warning::Warning;
+
+/// Files in a storage class such as `GLACIER`, each with its folder.
+pub type ArchivedFiles = Limited<(S3Folder, String), 20>;
 
 /// The files of a cluster in the state stores of the settings. The default is that of a cluster without a state store.
 #[derive(Clone, Debug, Default)]
@@ -21,8 +25,10 @@ pub struct StateStore {
     pub spec: Option<Spec>,
     /// The folders of the etcd clusters. A folder may be empty.
     pub folders: Vec<Folder>,
-    /// The folder of the private keys, if it has none that masters can read.
+    /// The folder of the private keys, if it has none.
     pub missing_private_keys: Option<S3Folder>,
+    /// The private keys and control files that masters can't read.
+    pub archived: ArchivedFiles,
     /// The parts that could not be read.
     pub warnings: Vec<Warning>,
     /// Why nothing is known.
@@ -41,7 +47,8 @@ impl StateStore {
     ///
     /// # Errors
     ///
-    /// If the bucket, the cluster's folder or its private keys are gone, or if several state stores have such a folder.
+    /// If the bucket, the cluster's folder or its private keys are gone, if files are archived, or if several state stores
+    /// have such a folder.
     pub fn check_boot(&self) -> Result<(), Problem> {
         match (
             &self.failure,
@@ -54,6 +61,7 @@ impl StateStore {
             }
             (_, 2.., _) => Err(Problem::SeveralStateStores(self.found_in.clone())),
             (.., Some(folder)) => Err(Problem::NoPrivateKeys(folder.clone())),
+            _ if !self.archived.is_empty() => Err(Problem::FilesArchived(self.archived.clone())),
             _ => Ok(()),
         }
     }

@@ -13,6 +13,7 @@ use crate::error::AwsError;
 use crate::event::{Action, Event};
 use crate::folder::FolderProblem;
 use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
+use crate::problem::other_key;
 use crate::step::Leftovers;
 use crate::tags::cluster_tag_specification;
 use crate::text::{Limited, list, shown};
@@ -42,6 +43,7 @@ pub enum Warning {
     NoCapacity(String),
     UnknownEtcdCluster(EtcdClusterName),
     EncryptionDiffers(Vec<MemberKey>),
+    KeyUnusable(String, AwsError),
     TakesOver(RestoreId),
     // The state store
     StateStoreUnread(AwsError),
@@ -179,6 +181,12 @@ impl Warning {
                  restore, correct encryptedVolume and kmsKeyId of these etcd members:\n{}",
                 list(keys),
                 Command::new("kops edit cluster").option("--name", cluster)
+            ),
+            Self::KeyUnusable(key, error) => format!(
+                "This restore will fail. Snapshots with the KMS key {} can't be read, and the new volumes get that key: \
+                 {error}\n{}",
+                shown(key),
+                other_key(event, commands)
             ),
             Self::TakesOver(id) => {
                 format!("The restore {id} is unfinished. This plan replaces it, and takes over its volumes.")

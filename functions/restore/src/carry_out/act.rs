@@ -10,7 +10,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{MemberKey, VolumeId};
 use etcd_backup_core::problem::Problem;
 use etcd_backup_core::restore::{Reason, Restore, Stage};
-use etcd_backup_core::step::{Leftovers, Step};
+use etcd_backup_core::step::{Leftovers, Step, Wait};
 use etcd_backup_core::tags::{NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER, Tags, UNUSED};
 use etcd_backup_core::warning::Warning;
 use jiff::Timestamp;
@@ -89,6 +89,9 @@ pub async fn take(
         Step::GiveUp => restore.begin_stage(Stage::Replaced, now),
         Step::Delete(leftovers) => delete(context, restore, leftovers).await?,
         Step::End(leftovers) => end(restore, leftovers, None, now),
+        Step::Wait(Wait::Attachment(_)) => {
+            restore.empty_groups = inventory.empty_groups().collect();
+        }
         Step::Wait(_) => {}
     }
     Ok(())
@@ -225,7 +228,10 @@ async fn has_new_revision(
 ) -> Result<Option<bool>, Problem> {
     let _turn = write::DISK.lock().await;
     let mut catalog = Catalog::new(context.aws, context.settings, restore.plan.cluster()).await?;
-    catalog.facts(backup).await?;
+    match catalog.facts(backup).await {
+        Err(Problem::DiskTooSmall(_) | Problem::DiskFailed(_)) => return Ok(None),
+        read => read?,
+    };
     Ok(match catalog.backups.known.get(&backup.id) {
         Some(Verdict::Good(facts)) => Some(facts.revision >= restore.revision),
         Some(Verdict::Damaged(_)) => Some(false),

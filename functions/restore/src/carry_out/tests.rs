@@ -225,7 +225,7 @@ fn the_steps_of_a_restore() {
     Tag -> Retire:[main-a,main-b,main-c]
     Retire -> Wait:Attachment:[main/a,main/b,main/c]
     Attachment -> Wait:Backups:[main]
-    Backup -> Confirm:id:2026-11-22T07:31:00Z-000001,at:2026-11-22T07:31:00Z,source:StateStore,member:None,is_pending:false
+    Backup -> Confirm:id:2026-11-22T07:31:00Z-000001,at:2026-11-22T07:31:00Z,source:StateStore,member:null,is_pending:false
     ");
 }
 
@@ -360,25 +360,69 @@ fn a_cancelled_restore_only_deletes_its_own_unused_things() {
     assert_snapshot!(cancelled(After::Start, 1), @"End:volumes:[],snapshots:[]");
 }
 
+/// What the status says that a restore is doing, and its warnings.
+fn status_of(state: &State) -> String {
+    let record = Record {
+        locked_until: Some(state.now),
+        ..Record::default()
+    };
+    let report = Report {
+        action: Action::Status,
+        commands: &Commands::new("z1".into()),
+        now: state.now,
+        has_schedule: true,
+    };
+    let mut status = report.of_restore(&record, &state.restore);
+    status.warnings.insert(0, status.progress.unwrap().what);
+    status.warnings.join("\n")
+}
+
+#[test]
+fn after_ten_minutes_every_step_says_what_to_look_at() {
+    use After::*;
+    for (after, advice) in [
+        (Start, "--local"),
+        (
+            Write,
+            "describe-snapshots --region z1 --snapshot-ids snap-a",
+        ),
+        (Completion, "--local"),
+        (ReadBack, "CloudTrail"),
+        (Create, "describe-volumes --region z1 --volume-ids new-a"),
+        (Creation, "CloudTrail"),
+        (AddName, "Values=main-a,main-b,main-c,new-a,new-b,new-c"),
+        (RecordMasters, "CloudTrail"),
+        (Terminate, "--force"),
+        (Snapshot, "CloudTrail"),
+        (Retire, "/var/log/etcd.log"),
+        (Attachment, "/var/log/etcd.log"),
+        (Backup, "--local"),
+    ] {
+        let mut state = State::new(after);
+        state.stay(4);
+        assert!(!status_of(&state).contains('\n'), "{after:?}");
+        state.now += 6.minutes();
+        // Masters that are replaced again and again, or tags that come back, look like progress.
+        state.restore.progressed_at = state.now;
+        let status = status_of(&state);
+        assert!(status.contains(advice), "{after:?}: {status}");
+
+        let error = AwsError::transient("ec2:DescribeVolumes", "no answer in time");
+        state.restore.outage = Some((state.now, error));
+        let status = status_of(&state);
+        assert!(
+            status.contains("no answer in time\nIt is tried again. Check the network"),
+            "{status}"
+        );
+    }
+}
+
 #[test]
 fn people_are_told_what_a_restore_waits_for() {
     let told = |after, minutes| {
         let mut state = State::new(after);
         state.stay(minutes);
-        let record = Record {
-            locked_until: Some(state.now),
-            ..Record::default()
-        };
-        let commands = Commands::new("z1".into());
-        let report = Report {
-            action: Action::Status,
-            commands: &commands,
-            now: state.now,
-            has_schedule: true,
-        };
-        let mut status = report.of_restore(&record, &state.restore);
-        status.warnings.insert(0, status.progress.unwrap().what);
-        status.warnings.join("\n")
+        status_of(&state)
     };
     assert_snapshot!(told(After::Write, 0), @"EC2 has completed 0 of 3 new snapshots. This usually takes a few minutes");
     assert_snapshot!(told(After::Create, 0), @"EC2 has created 0 of 3 new volumes");

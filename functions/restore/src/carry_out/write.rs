@@ -82,14 +82,18 @@ pub async fn snapshots(
     mut backup: Option<Opened>,
 ) -> Result<(), Problem> {
     let (aws, _turn) = (context.aws, DISK.lock().await);
+    let mut catalog = Catalog::new(aws, context.settings, restore.plan.cluster()).await?;
     if backup.is_none() {
-        let mut catalog = Catalog::new(aws, context.settings, restore.plan.cluster()).await?;
         backup = open_backup(&mut catalog, &restore.plan).await?;
     }
     let Opened {
-        database, objects, ..
+        database,
+        objects,
+        facts,
     } = backup.expect("copies have their snapshots from the start");
-    restore.changes = objects.changes(aws, restore.plan.cluster()).await?;
+    restore.changes = objects
+        .changes(aws, restore.plan.cluster(), facts.data_at)
+        .await?;
     let revision = restore.revision;
     let databases = in_thread(move || {
         let (main, empty) = (tempfile::tempfile()?, tempfile::tempfile()?);
@@ -97,7 +101,9 @@ pub async fn snapshots(
         write_database(None, &is_restored, revision, &empty)?;
         Ok((sha256(&main)?, Arc::new(main), Arc::new(empty)))
     });
-    let (checksum, main, empty) = databases.await.map_err(disk_failed)?;
+    let (checksum, main, empty) = databases
+        .await
+        .map_err(|error| catalog.disk_problem(error))?;
 
     let written = members.iter().map(|key| {
         snapshot(
@@ -189,15 +195,11 @@ async fn snapshot(
         .try_fold(0, async |count, ()| Ok(count + 1));
     let (checksum, count) = tokio::try_join!(async { Ok(make_blocks.await) }, send_blocks)
         .map_err(Problem::WriteRefused)?;
-    let checksum = checksum.map_err(disk_failed)?;
+    let checksum = checksum.map_err(|error| Problem::DataRefused(error.to_string()))?;
     ebs.complete_snapshot(&id, count)
         .await
         .map_err(Problem::WriteRefused)?;
     Ok((id, checksum))
-}
-
-fn disk_failed(error: ReadError) -> Problem {
-    Problem::DiskFailed(error.to_string())
 }
 
 /// Reads the database out of a written snapshot, as a later restore would, and compares it and all other blocks.
