@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::{choose, read};
+use etcd_backup_core::answer::ChosenBackup;
 use etcd_backup_core::backup::{Backup, Facts};
 use etcd_backup_core::command::Command;
 use etcd_backup_core::event::{Action, Event};
@@ -16,7 +17,6 @@ use etcd_backup_core::text::with_age;
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_data::database::Database;
 use jiff::Timestamp;
-use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use crate::account::Account;
@@ -59,7 +59,7 @@ pub struct OfSource {
     /// A kops cluster, or the path of a file with a / in it: a snapshot by etcdctl, a member/snap/db, or kops's etcd.backup.gz
     #[arg(value_parser = Source::parse)]
     pub source: Source,
-    /// Use the newest backup from this time or before
+    /// Use the state at this time
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "backup")]
     pub at: Option<Timestamp>,
     /// Use this backup
@@ -120,9 +120,11 @@ impl State {
     }
 
     /// The backup as the answers of `restore` name it.
-    pub fn backup_json(&self) -> Option<Value> {
-        let Backup { id, at, source, .. } = self.backup.as_ref()?;
-        Some(json!({"id": id, "kind": source.kind(), "at": at}))
+    pub fn backup_json(&self) -> Option<ChosenBackup> {
+        Some(ChosenBackup::new(
+            self.backup.as_ref()?,
+            self.facts.as_ref(),
+        ))
     }
 }
 

@@ -18,7 +18,7 @@ use crate::{Exit, Failure, time};
 pub struct Arguments {
     #[command(flatten)]
     of: OfCluster,
-    /// Use the newest backup from this time or before: 2026-11-22T14:02:11Z, '2026-11-22 14:02', 14:02:11 or '90m ago', in UTC
+    /// Use the state at this time: 2026-11-22T14:02:11Z, '2026-11-22 14:02', 14:02:11 or '90m ago', in UTC
     #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "backup")]
     at: Option<Timestamp>,
     /// Use this backup. With the id of a restore, go back to the data that it has replaced
@@ -55,7 +55,7 @@ pub async fn run(arguments: Arguments, account: &Account<'_>, ui: &Ui) -> Result
     let cluster = &arguments.of.cluster;
     if let Some(at) = arguments.at {
         ui.note(&format!(
-            "Looking for the newest backup from {}, or before.",
+            "Looking for the state of {}.",
             with_age(at, Timestamp::now())
         ));
     }
@@ -160,7 +160,7 @@ async fn plan_or_unfinished(
                     .filter(|(name, _)| name != "at"),
             )
         };
-        unfinished.backup.id == plan.backup.id && others(unfinished) == others(&plan)
+        unfinished.backup == plan.backup && others(unfinished) == others(&plan)
     };
     Ok(unfinished.filter(does_the_same).unwrap_or(plan))
 }

@@ -6,7 +6,7 @@ use etcd_backup_aws::{Aws, ec2, masters};
 use etcd_backup_core::backup::{Backup, Backups, Facts, Next, Source, Verdict};
 use etcd_backup_core::cluster::{Snapshot, clusters};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{BackupId, ClusterName, MAIN};
+use etcd_backup_core::ids::{BackupId, ClusterName, MAIN, MemberKey};
 use etcd_backup_core::problem::Problem;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
@@ -15,6 +15,7 @@ use etcd_data::ReadError;
 
 use crate::read::{self, OpenError, Opened};
 use crate::records::Records;
+use crate::replay::Replay;
 use crate::state_store;
 
 /// A database that is larger than this isn't kept on the disk while another one is read.
@@ -33,6 +34,8 @@ pub struct Catalog<'a> {
     pub(crate) kept: Option<(Backup, Opened)>,
     /// The backups, and what is known about them.
     pub backups: Backups,
+    /// Whether `main` still has a volume.
+    pub has_volumes: bool,
     /// All snapshots of the cluster.
     pub snapshots: Vec<Snapshot>,
     /// Its files in the state store.
@@ -61,6 +64,7 @@ impl<'a> Catalog<'a> {
         let etcd = clusters(&volumes, &snapshots)
             .remove(cluster)
             .unwrap_or_default();
+        let has_volumes = etcd.volumes.keys().any(MemberKey::is_main);
         let mut backups = Backups {
             known: known?,
             restored_at: etcd.restored_at(),
@@ -81,6 +85,7 @@ impl<'a> Catalog<'a> {
             is_local: settings.is_local(),
             cluster: cluster.clone(),
             kept: None,
+            has_volumes,
             backups,
             snapshots,
             state_store,
@@ -106,6 +111,34 @@ impl<'a> Catalog<'a> {
 
     /// Opens a backup, whatever is remembered about it. `None` if it isn't good.
     pub async fn open(&mut self, backup: &Backup) -> Result<Option<Opened>, Problem> {
+        let opened = self.open_stored(backup.base()).await?;
+        let (
+            Source::Replay {
+                base,
+                log,
+                revision,
+            },
+            Some(of_base),
+        ) = (&backup.source, &opened)
+        else {
+            return Ok(opened);
+        };
+        match Replay::read(self, base, of_base, log).await {
+            Ok(replay) if replay.history.revisions().contains(revision) => {
+                drop(opened);
+                replay
+                    .open(*revision)
+                    .await
+                    .map(Some)
+                    .map_err(|error| self.disk_problem(error))
+            }
+            Err(OpenError::Aws(error)) if error.is_transient => Err(error.into()),
+            Err(OpenError::Data(error @ ReadError::DiskFull)) => Err(self.disk_problem(error)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn open_stored(&mut self, backup: &Backup) -> Result<Option<Opened>, Problem> {
         if self
             .kept
             .as_ref()

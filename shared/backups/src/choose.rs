@@ -8,11 +8,12 @@ use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::problem::{NoBackup, Problem, SetAside};
 use etcd_backup_core::tags::{CLUSTER, RESTORE, cluster_of};
 use etcd_backup_core::text::Limited;
-use etcd_backup_core::warning::{Doubtful, Warning};
+use etcd_backup_core::warning::{Doubtful, NoReplay, Warning};
 use jiff::Timestamp;
 
 use crate::catalog::Catalog;
 use crate::read::Opened;
+use crate::replay::{Replay, logs_after};
 
 /// The backup to use.
 #[derive(Debug)]
@@ -25,7 +26,8 @@ pub struct Choice {
     pub warnings: Vec<Warning>,
 }
 
-/// Chooses and opens the good backup with the newest data, of those that the fields `at` and `backup` allow.
+/// Chooses and opens the good backup with the newest data, or the one that the field `backup` names. With the field `at`,
+/// this is the state at that time.
 ///
 /// # Errors
 ///
@@ -36,7 +38,7 @@ pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
             backup,
             opened,
             mut warnings,
-        } = newest(catalog, event).await?;
+        } = stored(catalog, event).await?;
         // Other backups may be read now, and the disk may only have room for one.
         let facts = opened.facts.clone();
         catalog.kept = Some((backup.clone(), opened));
@@ -47,17 +49,59 @@ pub async fn choose(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, 
             .await?
             .filter(|opened| opened.facts == facts)
         {
-            return Ok(Choice {
+            let base = Choice {
                 backup,
                 opened,
                 warnings,
-            });
+            };
+            return replayed(catalog, base, event.at).await;
         }
     }
 }
 
 /// Like [`choose`], but doesn't ask whether etcd had lost its data before that backup.
 pub async fn newest(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
+    let base = stored(catalog, event).await?;
+    replayed(catalog, base, event.at).await
+}
+
+/// The state at a time after a backup. If etcd's log doesn't give it, this is that backup, with the reason.
+async fn replayed(
+    catalog: &Catalog<'_>,
+    mut base: Choice,
+    at: Option<Timestamp>,
+) -> Result<Choice, Problem> {
+    let Some(at) = at.filter(|at| *at > base.backup.at) else {
+        return Ok(base);
+    };
+    let logs = logs_after(catalog, at);
+    let why = match Replay::find(catalog, (&base.backup, &base.opened), logs, at).await? {
+        Ok(replay) => {
+            let revision = replay.clock.revision_at(at);
+            let Some(revision) = revision.filter(|revision| *revision > base.opened.facts.revision)
+            else {
+                return Ok(base);
+            };
+            let (backup, log) = (replay.backup_at(revision), replay.log.id.clone());
+            match replay.open(revision).await {
+                Ok(opened) => {
+                    return Ok(Choice {
+                        backup,
+                        opened,
+                        ..base
+                    });
+                }
+                Err(error) => NoReplay::Failed([(log, error.to_string())].into_iter().collect()),
+            }
+        }
+        Err(why) => why,
+    };
+    base.warnings.push(Warning::NoReplay(base.backup.at, why));
+    Ok(base)
+}
+
+/// Like [`newest`], but never replays etcd's log.
+pub async fn stored(catalog: &mut Catalog<'_>, event: &Event) -> Result<Choice, Problem> {
     let named = named(catalog, event).await?;
     let is_allowed = |backup: &Backup, _: Option<&Facts>| match event.backup {
         Some(_) => named.contains(&backup.id),

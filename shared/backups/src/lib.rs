@@ -11,5 +11,6 @@ mod disk;
 pub mod objects;
 pub mod read;
 pub mod records;
+pub mod replay;
 pub mod snapshot_volume;
 pub mod state_store;

@@ -175,7 +175,7 @@ fn not_a_database() -> ReadError {
 }
 
 /// Reads the whole database of a backup that was taken at this time.
-fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadError> {
+pub(crate) fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Opened, ReadError> {
     let (size_bytes, sha256) = (file.metadata()?.len(), sha256(&file)?);
     let database = Database::open(file)?;
     let (summary, mut broken) = (database.summary()?, 0);

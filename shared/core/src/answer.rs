@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::backup::{Backup, Facts, Source};
 use crate::error::ErrorKind;
 use crate::event::Action;
 use crate::ids::{
@@ -67,12 +68,37 @@ pub struct Progress {
 pub struct ChosenBackup {
     /// Its id.
     pub id: BackupId,
-    /// `snapshot` or `kops`.
+    /// `snapshot`, `kops` or `replay`.
     pub kind: String,
-    /// When it was taken.
+    /// When it was taken, or the time that a replay has reached.
     pub at: Timestamp,
+    /// The backup that a replay begins with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<BackupId>,
+    /// The snapshot whose log is replayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log: Option<BackupId>,
     /// What is in it. `None` if volumes are copied.
     pub contents: Option<String>,
+}
+
+impl ChosenBackup {
+    /// Describes a backup, which has these facts.
+    pub fn new(backup: &Backup, facts: Option<&Facts>) -> Self {
+        let replay = match &backup.source {
+            Source::Replay { base, log, .. } => Some((base.id.clone(), log.id.clone())),
+            _ => None,
+        };
+        let (base, log) = replay.unzip();
+        Self {
+            id: backup.id.clone(),
+            kind: backup.source.kind().to_owned(),
+            at: backup.at,
+            base,
+            log,
+            contents: facts.map(|facts| facts.contents(backup.at)),
+        }
+    }
 }
 
 /// The volumes of a member.

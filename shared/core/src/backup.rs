@@ -24,7 +24,7 @@ pub const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(15);
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 
 /// A backup, whether or not anybody has read it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Backup {
     /// The id by which people name it.
     pub id: BackupId,
@@ -47,6 +47,14 @@ impl Backup {
             source: Source::Volume(snapshot.volume_id.clone()),
             member: Membership::of(&snapshot.tags).and_then(|found| Some(found.ok()?.key.member)),
             is_pending: snapshot.state == SnapshotState::Pending,
+        }
+    }
+
+    /// The backup that has to be read first: the base of a replay, or else this one.
+    pub fn base(&self) -> &Self {
+        match &self.source {
+            Source::Replay { base, .. } => base,
+            _ => self,
         }
     }
 
@@ -76,6 +84,15 @@ pub enum Source {
     Volume(VolumeId),
     /// kops has written it to its state store.
     StateStore,
+    /// It is the result of replaying etcd's log.
+    Replay {
+        /// The backup that the log is applied to.
+        base: Box<Backup>,
+        /// The snapshot that has the log.
+        log: Box<Backup>,
+        /// The revision at which the replay stops.
+        revision: u64,
+    },
 }
 
 impl Source {
@@ -84,6 +101,7 @@ impl Source {
         match self {
             Self::Volume(_) => "snapshot",
             Self::StateStore => "kops",
+            Self::Replay { .. } => "replay",
         }
     }
 }

@@ -129,12 +129,7 @@ impl Report<'_> {
             progress: None,
             serves: None,
             seconds: None,
-            backup: ChosenBackup {
-                id: plan.backup.id.clone(),
-                kind: plan.backup.source.kind().to_owned(),
-                at: plan.backup.at,
-                contents: contents(plan),
-            },
+            backup: ChosenBackup::new(&plan.backup, plan.data.as_ref().map(|data| &data.facts)),
             members: members.collect(),
             masters: plan.masters.iter().cloned().collect(),
             summary: String::new(),
@@ -606,9 +601,12 @@ fn contents(plan: &Plan) -> Option<String> {
 
 fn backup_rows(plan: &Plan, time: &str) -> Vec<Row> {
     let id = &plan.backup.id;
-    let backup = match plan.backup.source {
+    let backup = match &plan.backup.source {
         Source::Volume(_) => format!("{time}, snapshot {id}"),
         Source::StateStore => format!("{time}, by kops ({id})"),
+        Source::Replay { log, .. } => {
+            format!("{time}, replayed from {id} with the log in {}", log.id)
+        }
     };
     let contents = contents(plan).map(|contents| ("Contents", contents));
     [("Backup", backup)].into_iter().chain(contents).collect()

@@ -12,7 +12,7 @@ use crate::command::{Command, Commands};
 use crate::error::AwsError;
 use crate::event::{Action, Event};
 use crate::folder::FolderProblem;
-use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
+use crate::ids::{BackupId, ClusterName, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::problem::other_key;
 use crate::step::Leftovers;
 use crate::tags::cluster_tag_specification;
@@ -27,6 +27,7 @@ pub enum Warning {
     PassedOver(Timestamp, Unusable),
     OlderUnreadable(Unusable),
     Faulty(Fault),
+    NoReplay(Timestamp, NoReplay),
     FromFuture(Limited<BackupId, 3>),
     OtherEncryptionKeys(Vec<String>),
     BeforeUpgrade {
@@ -68,6 +69,42 @@ pub struct Doubtful {
     pub earlier: Option<Backup>,
     /// Whether that cluster is still there, too: the members don't agree.
     pub is_rival: bool,
+}
+
+/// Why etcd's log doesn't give the state at a time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NoReplay {
+    /// There is no snapshot after that time, but the volumes still have the log.
+    OnlyOnVolumes,
+    /// There is no snapshot after that time, and no volume.
+    NoSnapshot,
+    /// EC2 is still writing this snapshot.
+    Pending(BackupId),
+    /// The logs of these snapshots can't be used, each for a reason.
+    Failed(Limited<(BackupId, String), 3>),
+}
+
+impl NoReplay {
+    /// One or more sentences.
+    pub fn text(&self, cluster: &ClusterName, commands: &Commands) -> String {
+        match self {
+            Self::OnlyOnVolumes => format!(
+                "No snapshot has etcd's log of that time yet. Take one now, and try again. Don't wait, because etcd only keeps \
+                 its log for about 7 hours with 100 nodes, and for 1 hour with 1,000:\n{}",
+                commands.send(&Event::new(Action::Backup, cluster))
+            ),
+            Self::NoSnapshot => {
+                "There is no later snapshot, and only snapshots have etcd's log.".to_owned()
+            }
+            Self::Pending(id) => format!(
+                "EC2 is still writing the snapshot {id}, which has etcd's log. Try again in a few minutes."
+            ),
+            Self::Failed(failures) => format!(
+                "etcd's log can't be replayed from any later snapshot:\n{}",
+                failures.lines(|(id, reason)| format!("{id}: {reason}"))
+            ),
+        }
+    }
 }
 
 /// A version that has changed since the backup.
@@ -116,6 +153,10 @@ impl Warning {
             Self::PassedOver(at, unusable) => format!("The backup of {at} is used, because newer ones can't be:\n{unusable}"),
             Self::OlderUnreadable(unusable) => format!(
                 "Check the contents. etcd may have lost its data before this backup, and older ones can't be read:\n{unusable}"
+            ),
+            Self::NoReplay(at, why) => format!(
+                "The backup of {at} is used, which is the newest one before that time. {}",
+                why.text(cluster, commands)
             ),
             Self::Faulty(fault) => format!(
                 "The backup is faulty, because {fault}. The API server may fail to list objects after the restore. To choose \

@@ -16,8 +16,8 @@ use crate::ReadError;
 use crate::bbolt::{self, Bucket, Element, Writer};
 pub use crate::bbolt::{FILE_BYTES_MAX, begins_like_database};
 use crate::bytes::be64;
-use crate::messages::{AlarmMember, CORRUPT};
-use crate::protobuf::{Fields, Malformed};
+use crate::messages::{AlarmMember, CORRUPT, Lease};
+use crate::protobuf::Fields;
 
 /// The memory that the list of live keys may take. That is enough for some 3 million keys.
 const KEYS_BYTES_MAX: usize = 512 << 20;
@@ -28,13 +28,15 @@ const MEMBERS_MAX: usize = 15;
 
 /// A database file of etcd, open for reading.
 #[derive(Debug)]
-pub struct Database(bbolt::Database);
+pub struct Database(pub(crate) bbolt::Database);
 
 /// What a database says about etcd itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// etcd's revision, which grows with each change.
     pub revision: u64,
+    /// The index of the last entry of etcd's log that the database has.
+    pub applied_index: u64,
     /// The names of etcd's members, such as `etcd-a`.
     pub members: Vec<String>,
     /// The ids of etcd's members.
@@ -50,8 +52,8 @@ pub struct Summary {
 pub struct Position {
     /// The revision that last changed the key.
     pub revision: u64,
-    offset: u64,
-    bytes: usize,
+    pub(crate) offset: u64,
+    pub(crate) bytes: usize,
 }
 
 /// The keys that exist, in ascending order.
@@ -68,7 +70,7 @@ pub struct Entry<'a> {
     pub position: Position,
     is_deletion: bool,
     /// The entry as it is stored: its name and its value.
-    stored: (&'a [u8], &'a [u8]),
+    pub(crate) stored: (&'a [u8], &'a [u8]),
 }
 
 /// Receives an entry. An error ends the reading.
@@ -96,12 +98,20 @@ impl Database {
     /// [`ReadError::Damaged`] if a page or a lease can't be decoded.
     pub fn summary(&self) -> Result<Summary, ReadError> {
         self.0.for_each("lease", &mut |lease| {
-            decode_lease(lease).map_err(|_| damaged("a lease"))
+            // The name is the lease's id.
+            let is_valid = lease.key.len() == 8 && Lease::decode(lease.value).is_ok();
+            is_valid.then_some(()).ok_or_else(|| damaged("a lease"))
         })?;
         let mut summary = Summary {
             revision: self.revision()?,
             ..Summary::default()
         };
+        self.0.for_each("meta", &mut |element| {
+            if let (b"consistent_index", Some(index)) = (element.key, element.value.as_array()) {
+                summary.applied_index = u64::from_be_bytes(*index);
+            }
+            Ok(())
+        })?;
         self.0.for_each("cluster", &mut |element| {
             if let (b"clusterVersion", [major @ b'0'..=b'9', b'.', minor @ b'0'..=b'9', b'.', ..]) =
                 (element.key, element.value)
@@ -206,6 +216,19 @@ impl Database {
         })
     }
 
+    /// Writes a bucket as it is to a new database.
+    pub(crate) fn copy_bucket(
+        &self,
+        name: &'static str,
+        writer: &mut Writer<impl Write + Seek>,
+    ) -> Result<(), ReadError> {
+        let mut bucket = Bucket::new();
+        self.0.for_each(name, &mut |entry| {
+            Ok(writer.add(&mut bucket, entry.key, entry.value)?)
+        })?;
+        Ok(writer.end(name, bucket)?)
+    }
+
     fn for_each_change(&self, visit: &mut Visit) -> Result<(), ReadError> {
         let has_keys = self.0.for_each("key", &mut |element| {
             // `etcdutl snapshot restore --bump-revision` writes an entry without any contents.
@@ -239,7 +262,6 @@ pub fn write_database(
 ) -> Result<(), ReadError> {
     let mut writer = Writer::new(target)?;
     let mut keys = Bucket::new();
-    let mut leases = Bucket::new();
     if let Some(source) = source {
         source.for_each_live(is_wanted, &mut |entry| {
             let (name, value) = entry.stored;
@@ -247,21 +269,27 @@ pub fn write_database(
         })?;
     }
     writer.end("key", keys)?;
-    if let Some(source) = source {
-        source.0.for_each("lease", &mut |lease| {
-            Ok(writer.add(&mut leases, lease.key, lease.value)?)
-        })?;
+    match source {
+        Some(source) => source.copy_bucket("lease", &mut writer)?,
+        None => writer.end("lease", Bucket::new())?,
     }
-    writer.end("lease", leases)?;
-    let mut meta = Bucket::new();
-    let compacted = [&revision.to_be_bytes()[..], b"_\0\0\0\0\0\0\0\0"].concat();
-    let one = 1_u64.to_be_bytes();
+    write_meta(revision, &mut writer)?;
+    Ok(writer.finish()?)
+}
+
+/// Writes the bucket `meta` of a database that is compacted up to its revision.
+pub(crate) fn write_meta(revision: u64, writer: &mut Writer<impl Write + Seek>) -> io::Result<()> {
+    let (mut meta, compacted, one) = (Bucket::new(), entry_name(revision, 0), 1_u64.to_be_bytes());
     writer.add(&mut meta, b"consistent_index", &one)?;
     writer.add(&mut meta, b"finishedCompactRev", &compacted)?;
     writer.add(&mut meta, b"scheduledCompactRev", &compacted)?;
     writer.add(&mut meta, b"term", &one)?;
-    writer.end("meta", meta)?;
-    Ok(writer.finish()?)
+    writer.end("meta", meta)
+}
+
+/// The name of an entry in the bucket `key`.
+pub(crate) fn entry_name(revision: u64, within: u64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &within.to_be_bytes()].concat()
 }
 
 /// The size in bytes of the file that [`write_database`] would write.
@@ -337,20 +365,6 @@ fn decode_entry<'a>(element: &Element<'a>) -> Option<Entry<'a>> {
         entry.position.revision
     };
     (!entry.key.is_empty() && mod_revision == expected).then_some(entry)
-}
-
-/// Source: etcd, `server/lease/leasepb/lease.proto`, `Lease`.
-fn decode_lease(lease: &Element) -> Result<(), Malformed> {
-    // Its name is its id. The writer keeps a name of each page in memory.
-    if lease.key.len() != size_of::<i64>() {
-        return Err(Malformed);
-    }
-    for field in Fields(lease.value) {
-        if let (1..=3, number) = field? {
-            number.varint()?;
-        }
-    }
-    Ok(())
 }
 
 fn damaged(what: &str) -> ReadError {

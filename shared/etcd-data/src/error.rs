@@ -39,3 +39,9 @@ impl From<std::io::Error> for ReadError {
         }
     }
 }
+
+impl From<prost::DecodeError> for ReadError {
+    fn from(_: prost::DecodeError) -> Self {
+        Self::unsupported("etcd has stored a message in an unknown format.")
+    }
+}

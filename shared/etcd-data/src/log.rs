@@ -1,41 +1,166 @@
 //! Reads etcd's write-ahead log.
 //!
-//! Source: etcd, `server/storage/wal/decoder.go`.
+//! The log is a series of files with records. A record has an entry of raft, or says up to which index the entries are
+//! committed. Until an entry is committed, a new leader may replace it.
+//!
+//! Source: etcd, `server/storage/wal/wal.go` (`ReadAll`), `decoder.go`.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
 
 use prost::Message;
 
-use crate::messages::{Record, RecordType};
+use crate::ReadError;
+use crate::ext4::{Ext4, Inode};
+use crate::messages::{Entry, HardState, Metadata, NORMAL, Record, RecordType, SnapshotRecord};
+use crate::volume::{ReadVolume, data_directory};
 
-/// The records of one file of the log, up to the first one that is incomplete or damaged.
-pub(crate) struct Records<'a> {
-    rest: &'a [u8],
-    /// Each record has the checksum of all records so far.
-    checksum: Option<u32>,
-}
+/// etcd begins a new file after 64 MB.
+const FILE_BYTES_MAX: u64 = 128 << 20;
+/// etcd recommends requests of at most 10 MiB.
+const RECORD_BYTES_MAX: usize = 16 << 20;
 
-impl<'a> Records<'a> {
-    pub(crate) fn new(file: &'a [u8]) -> Self {
-        Self {
-            rest: file,
-            checksum: None,
+/// Receives a request.
+type Visit<'a> = dyn FnMut(&[u8]) -> Result<(), ReadError> + 'a;
+
+/// Passes the request of each entry with one of these indexes to `visit`. The member must have applied all of them.
+pub(crate) fn for_each_request(
+    volume: &dyn ReadVolume,
+    wanted: Range<u64>,
+    visit: &mut Visit,
+) -> Result<(), ReadError> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
+    let ext4 = Ext4::open(volume)?;
+    let files = files(&ext4, &data_directory(&ext4)?)?;
+    let first = files
+        .iter()
+        .rposition(|(first_index, _)| *first_index <= wanted.start);
+    let first = first.ok_or_else(|| {
+        ReadError::unsupported("Its log doesn't reach back to the earlier backup.")
+    })?;
+    let (mut log, mut checksum) = (
+        Log {
+            wanted,
+            ..Log::default()
+        },
+        None,
+    );
+    for (_, path) in &files[first..] {
+        let bytes = read_start(&ext4, path, FILE_BYTES_MAX)?;
+        let mut rest = &bytes[..];
+        while let Some(record) = read_record(&mut rest, &mut checksum) {
+            log.add(record, visit)?;
         }
     }
+    // etcd applies entries before it has written to the disk that they are committed.
+    log.commit(log.wanted.end, visit)
 }
 
-impl Iterator for Records<'_> {
-    type Item = Record;
+/// The id of the member whose log is in this data directory. Each file has it in its second record.
+pub(crate) fn member_id(ext4: &Ext4, directory: &str) -> Option<u64> {
+    let start = read_start(ext4, &files(ext4, directory).ok()?.pop()?.1, 512).ok()?;
+    let (mut rest, mut checksum) = (&start[..], None);
+    read_record(&mut rest, &mut checksum)?;
+    let record = read_record(&mut rest, &mut checksum)
+        .filter(|record| record.r#type == RecordType::Metadata as i64)?;
+    Some(Metadata::decode(&*record.data).ok()?.node_id)
+}
 
-    fn next(&mut self) -> Option<Record> {
-        // The highest byte of the length describes the padding.
-        let length = u64::from_le_bytes(*self.rest.split_off(..8)?.as_array()?) << 8 >> 8;
-        let length = usize::try_from(length).ok().filter(|length| *length > 0)?;
-        let record =
-            Record::decode(&self.rest.split_off(..length.next_multiple_of(8))?[..length]).ok()?;
-        // Each file begins with the checksum of the files before it.
-        let before = self
-            .checksum
-            .or((record.r#type == RecordType::Crc as i64).then_some(record.crc))?;
-        self.checksum = Some(record.crc);
-        (crc32c::crc32c_append(before, &record.data) == record.crc).then_some(record)
+#[derive(Default)]
+struct Log {
+    /// The indexes that are still to be visited.
+    wanted: Range<u64>,
+    committed: u64,
+    /// The requests that aren't committed yet, by index.
+    pending: BTreeMap<u64, Vec<u8>>,
+}
+
+impl Log {
+    fn add(&mut self, record: Record, visit: &mut Visit) -> Result<(), ReadError> {
+        let (is, data) = (
+            |kind: RecordType| record.r#type == kind as i64,
+            &record.data[..],
+        );
+        if is(RecordType::Entry) {
+            // It replaces the entry with the same index, and all later ones.
+            let Entry {
+                r#type,
+                index,
+                data,
+                ..
+            } = Entry::decode(data)?;
+            self.pending.split_off(&index);
+            if self.wanted.contains(&index) {
+                self.pending
+                    .insert(index, if r#type == NORMAL { data } else { Vec::new() });
+            }
+        } else if is(RecordType::State) {
+            self.commit(HardState::decode(data)?.commit, visit)?;
+        } else if is(RecordType::Snapshot) && SnapshotRecord::decode(data)?.index > self.committed {
+            // The member got the leader's database instead of entries. Its own may never have been committed.
+            self.pending.clear();
+        }
+        Ok(())
     }
+
+    /// Visits the wanted entries up to an index.
+    fn commit(&mut self, index: u64, visit: &mut Visit) -> Result<(), ReadError> {
+        while !self.wanted.is_empty() && self.wanted.start <= index {
+            let gap = || ReadError::unsupported("Its log has a gap, or is damaged.");
+            visit(&self.pending.remove(&self.wanted.start).ok_or_else(gap)?)?;
+            self.wanted.start += 1;
+        }
+        self.committed = index;
+        Ok(())
+    }
+}
+
+/// The first index and the path of each file, the oldest first. A name has a sequence number and that index, in hexadecimal.
+fn files(ext4: &Ext4, data_directory: &str) -> Result<Vec<(u64, String)>, ReadError> {
+    let directory = format!("{data_directory}/member/wal");
+    let mut names = match ext4.find(&directory)? {
+        Some(found) => ext4.names(&found)?,
+        None => Vec::new(),
+    };
+    names.sort();
+    let file = |(name, _): (String, u32)| {
+        let (_, index) = name.strip_suffix(".wal")?.split_once('-')?;
+        Some((
+            u64::from_str_radix(index, 16).ok()?,
+            format!("{directory}/{name}"),
+        ))
+    };
+    Ok(names.into_iter().filter_map(file).collect())
+}
+
+fn read_start(ext4: &Ext4, path: &str, bytes_max: u64) -> Result<Vec<u8>, ReadError> {
+    let Some(mut file): Option<Inode> = ext4.find(path)? else {
+        return Ok(Vec::new());
+    };
+    file.size_bytes = file.size_bytes.min(bytes_max);
+    let mut bytes = Vec::with_capacity(file.size_bytes as usize);
+    ext4.copy(&file, &mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a record. Each one has the checksum of all records so far.
+///
+/// Returns `None` at the end of the records, and for a record that is incomplete or damaged. The difference doesn't
+/// matter: either all wanted entries came before it, or there is a gap.
+fn read_record(rest: &mut &[u8], checksum: &mut Option<u32>) -> Option<Record> {
+    // The highest byte of the length describes the padding.
+    let length = u64::from_le_bytes(*rest.split_off(..8)?.as_array()?) << 8 >> 8;
+    let length = usize::try_from(length)
+        .ok()
+        .filter(|length| (1..=RECORD_BYTES_MAX).contains(length))?;
+    let record = Record::decode(&rest.split_off(..length.next_multiple_of(8))?[..length]).ok()?;
+    // Each file begins with the checksum of the files before it.
+    let before = checksum.or((record.r#type == RecordType::Crc as i64).then_some(record.crc))?;
+    if crc32c::crc32c_append(before, &record.data) != record.crc {
+        return None;
+    }
+    *checksum = Some(record.crc);
+    Some(record)
 }

@@ -106,6 +106,8 @@ pub(crate) struct SnapshotMetadata {
 #[derive(Message)]
 pub(crate) struct ConfState {}
 
+/// The [`Entry::type`] of an entry whose data is a request.
+pub(crate) const NORMAL: i32 = 0;
 /// The [`Entry::type`] of an entry whose data is a [`ConfChange`].
 pub(crate) const CONF_CHANGE: i32 = 1;
 
@@ -150,6 +152,8 @@ pub(crate) struct HardState {
     pub commit: u64,
 }
 
+/// The [`AlarmMember::alarm`] of a member whose database has reached its quota.
+pub(crate) const NO_SPACE: i32 = 1;
 /// The [`AlarmMember::alarm`] of a member whose data differs from that of the others.
 pub(crate) const CORRUPT: i32 = 2;
 
@@ -160,4 +164,31 @@ pub(crate) struct AlarmMember {
     pub member_id: u64,
     #[prost(int32, tag = "2")]
     pub alarm: i32,
+}
+
+/// An entry in the bucket `key`. Source: etcd, `api/mvccpb/kv.proto`.
+#[derive(Message, PartialEq)]
+pub(crate) struct KeyValue {
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "3")]
+    pub mod_revision: u64,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    #[prost(bytes = "vec", tag = "5")]
+    pub value: Vec<u8>,
+    #[prost(int64, tag = "6")]
+    pub lease: i64,
+}
+
+/// An entry in the bucket `lease`. Source: etcd, `server/lease/leasepb/lease.proto`.
+#[derive(Message)]
+pub(crate) struct Lease {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// Its lifetime in seconds.
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
 }

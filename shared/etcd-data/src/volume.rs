@@ -7,12 +7,9 @@
 
 use std::io::Write;
 
-use prost::Message;
-
 use crate::ReadError;
 use crate::ext4::{Ext4, Inode, Kind};
-use crate::log::Records;
-use crate::messages::{Metadata, RecordType};
+use crate::log::member_id;
 use crate::protobuf::text;
 
 pub use crate::ext4::ReadVolume;
@@ -54,21 +51,9 @@ pub fn copy_database(
     })
 }
 
-/// Each file of the log begins with a checksum, and then says whose log it is.
-fn member_id(ext4: &Ext4, directory: &str) -> Option<u64> {
-    let log = format!("{directory}/member/wal");
-    let names = ext4.names(&ext4.find(&log).ok()??).ok()?;
-    let (name, _) = names
-        .iter()
-        .filter(|(name, _)| name.ends_with(".wal"))
-        .max()?;
-    let mut file = ext4.find(&format!("{log}/{name}")).ok()??;
-    file.size_bytes = file.size_bytes.min(512);
-    let mut start = Vec::new();
-    ext4.copy(&file, &mut start).ok()?;
-    let mut records = Records::new(&start);
-    let metadata = records.find(|record| record.r#type == RecordType::Metadata as i64)?;
-    Some(Metadata::decode(&*metadata.data).ok()?.node_id)
+/// The path of the current data directory.
+pub(crate) fn data_directory(ext4: &Ext4) -> Result<String, ReadError> {
+    Ok(find_database(ext4, State::read(ext4)?.as_ref())?.0)
 }
 
 /// Returns the path of the current data directory, and its database.

@@ -2,6 +2,7 @@
 
 #![warn(missing_docs)]
 
+pub mod clock;
 pub mod compare;
 pub mod contents;
 pub mod key;

@@ -2,7 +2,7 @@
 //!
 //! Source: Kubernetes, `apiserver/pkg/registry/rest/meta.go`, `apimachinery/pkg/util/managedfields`.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::object::metadata;
@@ -12,6 +12,8 @@ use crate::object::metadata;
 pub struct Stamps {
     /// Its `creationTimestamp`.
     pub created: Option<Timestamp>,
+    /// When its deletion began, if it is being deleted.
+    pub deleted: Option<Timestamp>,
     /// When each program last set a field, and how the program calls itself. Scaling leaves no time.
     pub managers: Vec<(Option<Timestamp>, String)>,
 }
@@ -24,7 +26,12 @@ impl Stamps {
         let manager =
             |entry: &Value| Some((time(&entry["time"]), entry["manager"].as_str()?.to_owned()));
         let entries = metadata["managedFields"].as_array().into_iter().flatten();
+        // The `deletionTimestamp` of a pod is the end of its grace period.
+        let grace =
+            SignedDuration::from_secs(metadata["deletionGracePeriodSeconds"].as_i64().unwrap_or(0));
         Self {
+            deleted: time(&metadata["deletionTimestamp"])
+                .and_then(|end: Timestamp| end.checked_sub(grace).ok()),
             created: time(&metadata["creationTimestamp"]),
             managers: entries.filter_map(manager).collect(),
         }

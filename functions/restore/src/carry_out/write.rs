@@ -48,7 +48,9 @@ pub async fn open_backup(
         &catalog.state_store.failure,
     ) {
         (Some(opened), _) if opened.facts.sha256 == data.facts.sha256 => Ok(Some(opened)),
-        (None, Some(error)) if error.is_transient && plan.backup.source == Source::StateStore => {
+        (None, Some(error))
+            if error.is_transient && plan.backup.base().source == Source::StateStore =>
+        {
             Err(error.clone().into())
         }
         _ => {

@@ -48,6 +48,7 @@ fn a_database_is_described() {
     let expected = Summary {
         member_ids: before.member_ids.clone(),
         corrupt_ids: Vec::new(),
+        applied_index: before.applied_index,
         revision: 389,
         members: vec!["main".to_owned()],
         etcd_version: Some("3.5".to_owned()),

@@ -1,0 +1,179 @@
+//! The state of a cluster at any second: a backup from before, and etcd's log from a snapshot after it.
+
+use std::collections::BTreeSet;
+
+use etcd_backup_core::backup::{Backup, Source};
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::ids::BackupId;
+use etcd_backup_core::text::shown;
+use etcd_backup_core::warning::NoReplay;
+use etcd_backup_kubernetes::clock::Clock;
+use etcd_data::ReadError;
+use etcd_data::database::Database;
+use etcd_data::history::History;
+use etcd_data::volume::{VolumeInfo, copy_database};
+use jiff::{SignedDuration, Timestamp};
+
+use crate::catalog::Catalog;
+use crate::read::{OpenError, Opened, examine, in_thread};
+use crate::snapshot_volume::SnapshotVolume;
+
+/// At most this many snapshots are tried. That is two for each of three members.
+const ATTEMPTS_MAX: usize = 6;
+/// If the changes in a log end this long before the wanted time, its member may have been cut off.
+const SILENCE_MAX: SignedDuration = SignedDuration::from_secs(10);
+
+/// All changes between two backups. It has proven itself: it ends in exactly the database of the later one.
+#[derive(Debug)]
+pub struct Replay {
+    /// The backup that it begins with.
+    pub base: Backup,
+    /// The snapshot that has the log.
+    pub log: Backup,
+    /// The keys and their changes.
+    pub history: History,
+    /// The times of the changes.
+    pub clock: Clock,
+    /// The version of etcd that ran at the time of the base.
+    etcd_version: Option<String>,
+}
+
+impl Replay {
+    /// Replays the log of one of these snapshots onto a base, so that the changes reach `until` if possible.
+    ///
+    /// The snapshots are tried in their order. A failure says nothing against a backup, so it isn't remembered.
+    ///
+    /// # Errors
+    ///
+    /// After a temporary failure of EBS.
+    pub async fn find(
+        catalog: &Catalog<'_>,
+        (base, opened): (&Backup, &Opened),
+        logs: Vec<&Backup>,
+        until: Timestamp,
+    ) -> Result<Result<Self, NoReplay>, AwsError> {
+        if logs.iter().all(|log| log.is_pending) {
+            return Ok(Err(match logs.first() {
+                Some(pending) => NoReplay::Pending(pending.id.clone()),
+                None if catalog.has_volumes => NoReplay::OnlyOnVolumes,
+                None => NoReplay::NoSnapshot,
+            }));
+        }
+        let (mut best, mut failures, mut tried) = (None::<Self>, Vec::new(), BTreeSet::new());
+        for log in logs {
+            if log.is_pending || tried.contains(&log.source) || failures.len() == ATTEMPTS_MAX {
+                continue;
+            }
+            match Self::read(catalog, base, opened, log).await {
+                Ok(replay) if replay.ends_at() + SILENCE_MAX >= until.min(log.at) => {
+                    return Ok(Ok(replay));
+                }
+                Ok(replay) => {
+                    best = best
+                        .into_iter()
+                        .chain([replay])
+                        .rev()
+                        .max_by_key(|one| *one.history.revisions().end())
+                }
+                Err(OpenError::Aws(error)) if error.is_transient => return Err(error),
+                Err(OpenError::Aws(error)) => failures.push((log.id.clone(), error.to_string())),
+                // The member's next snapshot may be good.
+                Err(OpenError::Data(ReadError::Damaged(reason))) => {
+                    failures.push((log.id.clone(), shown(&reason)));
+                    continue;
+                }
+                Err(OpenError::Data(error)) => {
+                    failures.push((log.id.clone(), shown(&error.to_string())))
+                }
+            }
+            tried.insert(&log.source);
+        }
+        Ok(best.ok_or(NoReplay::Failed(failures.into_iter().collect())))
+    }
+
+    /// Replays the log of one snapshot.
+    pub(crate) async fn read(
+        catalog: &Catalog<'_>,
+        base: &Backup,
+        opened: &Opened,
+        log: &Backup,
+    ) -> Result<Self, OpenError> {
+        let BackupId::Snapshot(id) = &log.id else {
+            return Err(ReadError::Unsupported("Only snapshots have a log.".to_owned()).into());
+        };
+        let file = opened
+            .database
+            .file()
+            .try_clone()
+            .map_err(ReadError::from)?;
+        let (base_at, log_at) = (base.at, log.at);
+        let read = SnapshotVolume::read(catalog.aws, id, move |volume| {
+            let mut later = tempfile::tempfile()?;
+            copy_database(volume, &mut later)?;
+            let (base, later) = (Database::open(file)?, Database::open(later)?);
+            let history = History::read(&base, &later, volume, tempfile::tempfile()?)?;
+            Ok((Clock::of(&history, base_at, log_at)?, history))
+        });
+        let (clock, history) = read.await?;
+        Ok(Self {
+            base: base.clone(),
+            log: log.clone(),
+            history,
+            clock,
+            etcd_version: opened.facts.etcd_version.clone(),
+        })
+    }
+
+    /// The time of the last change that left a stamp.
+    fn ends_at(&self) -> Timestamp {
+        self.clock.time_of(*self.history.revisions().end())
+    }
+
+    /// The state at one of the revisions, as a backup. It has the id of its base.
+    pub fn backup_at(&self, revision: u64) -> Backup {
+        let (base, log) = (Box::new(self.base.clone()), Box::new(self.log.clone()));
+        Backup {
+            id: base.id.clone(),
+            at: self.clock.time_of(revision),
+            source: Source::Replay {
+                base,
+                log,
+                revision,
+            },
+            member: None,
+            is_pending: false,
+        }
+    }
+
+    /// Writes the state at one of the revisions to a database, and reads that like any backup.
+    pub async fn open(self, revision: u64) -> Result<Opened, ReadError> {
+        let at = self.clock.time_of(revision);
+        let Self {
+            history,
+            etcd_version,
+            ..
+        } = self;
+        in_thread(move || {
+            let file = tempfile::tempfile()?;
+            history.write_database(history.live_at(revision), revision, &file)?;
+            drop(history);
+            examine(
+                file,
+                VolumeInfo {
+                    etcd_version,
+                    ..VolumeInfo::default()
+                },
+                at,
+            )
+        })
+        .await
+    }
+}
+
+/// The snapshots whose logs may have this time, the earliest first.
+pub fn logs_after<'a>(catalog: &'a Catalog, time: Timestamp) -> Vec<&'a Backup> {
+    let oldest_first = catalog.backups.all.iter().rev();
+    oldest_first
+        .filter(|one| one.at >= time && matches!(one.source, Source::Volume(_)))
+        .collect()
+}

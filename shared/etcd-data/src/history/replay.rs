@@ -1,0 +1,335 @@
+//! Does what etcd does with the requests in its log.
+//!
+//! The log has requests, not their results. A request may have changed nothing, because its conditions weren't met or
+//! because etcd refused it. Two reasons for refusing are left out, because Kubernetes can't cause them: a missing
+//! permission, and a transaction that reads a revision that doesn't exist. [`Replay::finish`] notices both.
+//!
+//! Source: etcd, `server/etcdserver/apply`, `server/etcdserver/txn`, `server/lease/lessor.go`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::File;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::requests::{
+    ACTIVATE, Compare, DEACTIVATE, Delete, InternalRaftRequest, Operator, Put, Target, Transaction,
+};
+use super::{History, Version};
+use crate::ReadError;
+use crate::database::{Database, Position};
+use crate::messages::{AlarmMember, CORRUPT, KeyValue, Lease, NO_SPACE};
+
+/// Each takes some 150 bytes of memory.
+const VERSIONS_MAX: usize = 5_000_000;
+
+type Key = Arc<[u8]>;
+
+/// etcd's state while the log is replayed.
+pub(super) struct Replay {
+    history: History,
+    /// The size of the file with the log's values.
+    log_values_bytes: u64,
+    /// The index of the current version of each key.
+    live: BTreeMap<Key, u32>,
+    /// The current leases, with their keys.
+    leases: HashMap<i64, BTreeSet<Key>>,
+    /// The member and the type of each alarm.
+    alarms: HashSet<(u64, i32)>,
+}
+
+enum Write<'a> {
+    Put(&'a Put),
+    Delete(&'a Delete),
+}
+
+impl Replay {
+    /// Begins with the state of a database, which has this revision.
+    pub(super) fn new(base: &Database, revision: u64, log_values: File) -> Result<Self, ReadError> {
+        let mut replay = Self {
+            history: History {
+                base: Database::open(base.file().try_clone()?)?,
+                log_values,
+                revisions: revision..=revision,
+                versions: Vec::new(),
+                lease_seconds: HashMap::new(),
+            },
+            log_values_bytes: 0,
+            live: BTreeMap::new(),
+            leases: HashMap::new(),
+            alarms: HashSet::new(),
+        };
+        base.0.for_each("lease", &mut |element| {
+            let Lease { id, ttl } = Lease::decode(element.value)?;
+            replay.grant(id, ttl);
+            Ok(())
+        })?;
+        base.0.for_each("alarm", &mut |element| {
+            let AlarmMember { member_id, alarm } = AlarmMember::decode(element.key)?;
+            replay.alarms.insert((member_id, alarm));
+            Ok(())
+        })?;
+        base.for_each_live(&|_| true, &mut |entry| {
+            let stored = KeyValue::decode(entry.stored.1)?;
+            replay.add(Version {
+                key: entry.key.into(),
+                revision: stored.mod_revision,
+                created: stored.create_revision,
+                number: stored.version,
+                lease: stored.lease,
+                value: entry.position,
+                previous: None,
+            })
+        })?;
+        Ok(replay)
+    }
+
+    /// Applies a request. All of its changes get the same revision.
+    pub(super) fn apply(&mut self, request: &[u8]) -> Result<(), ReadError> {
+        // etcd takes what it can't decode for a request of its API version 2.
+        let request = InternalRaftRequest::decode(request).unwrap_or_default();
+        let before = self.history.versions.len();
+        if request.header.is_some() {
+            self.dispatch(request)?;
+        }
+        if self.history.versions.len() > before {
+            self.history.revisions = *self.history.revisions.start()..=self.next_revision();
+        }
+        Ok(())
+    }
+
+    fn next_revision(&self) -> u64 {
+        self.history.revisions.end().saturating_add(1)
+    }
+
+    fn dispatch(&mut self, request: InternalRaftRequest) -> Result<(), ReadError> {
+        let has_alarm = |wanted| self.alarms.iter().any(|(_, alarm)| *alarm == wanted);
+        let is_refused = has_alarm(CORRUPT) || has_alarm(NO_SPACE) && needs_space(&request);
+        match request {
+            InternalRaftRequest {
+                alarm: Some(alarm), ..
+            } => match alarm.action {
+                ACTIVATE => _ = self.alarms.insert((alarm.member_id, alarm.alarm)),
+                DEACTIVATE => _ = self.alarms.remove(&(alarm.member_id, alarm.alarm)),
+                _ => {}
+            },
+            _ if is_refused => {}
+            InternalRaftRequest { put: Some(put), .. } => self.write(&[Write::Put(&put)])?,
+            InternalRaftRequest {
+                delete: Some(delete),
+                ..
+            } => self.write(&[Write::Delete(&delete)])?,
+            InternalRaftRequest {
+                transaction: Some(transaction),
+                ..
+            } => self.write(&self.writes_of(&transaction)?)?,
+            InternalRaftRequest {
+                grant: Some(grant), ..
+            } => self.grant(grant.id, grant.ttl),
+            InternalRaftRequest {
+                revoke: Some(revoke),
+                ..
+            } => {
+                let keys = self.leases.remove(&revoke.id);
+                self.delete(keys.unwrap_or_default())?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// What a transaction writes. All conditions, also nested ones, are about the state before it.
+    fn writes_of<'a>(&self, transaction: &'a Transaction) -> Result<Vec<Write<'a>>, ReadError> {
+        let mut is_met = true;
+        for condition in &transaction.conditions {
+            is_met = is_met && self.is_met(condition)?;
+        }
+        let mut writes = Vec::new();
+        for operation in if is_met {
+            &transaction.success
+        } else {
+            &transaction.failure
+        } {
+            writes.extend(operation.put.as_ref().map(Write::Put));
+            writes.extend(operation.delete.as_ref().map(Write::Delete));
+            if let Some(nested) = &operation.transaction {
+                writes.extend(self.writes_of(nested)?);
+            }
+        }
+        Ok(writes)
+    }
+
+    fn is_met(&self, condition: &Compare) -> Result<bool, ReadError> {
+        let missing = Version::default();
+        let mut versions = self.range(&condition.key, &condition.range_end);
+        if versions.is_empty() {
+            versions.push(&missing);
+        }
+        for version in versions {
+            let order = match condition.target() {
+                Target::Version => version.number.cast_signed().cmp(&condition.version),
+                Target::CreateRevision => version
+                    .created
+                    .cast_signed()
+                    .cmp(&condition.create_revision),
+                Target::ModRevision => version.revision.cast_signed().cmp(&condition.mod_revision),
+                Target::Value if version.is_deletion() => return Ok(false),
+                Target::Value => self.history.value(version)?.cmp(&condition.value),
+                Target::Lease => version.lease.cmp(&condition.lease),
+            };
+            let is_met = match condition.operator() {
+                Operator::Equal => order.is_eq(),
+                Operator::Greater => order.is_gt(),
+                Operator::Less => order.is_lt(),
+                Operator::NotEqual => order.is_ne(),
+            };
+            if !is_met {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Makes all writes, or none if one of them needs a lease or a key that doesn't exist.
+    fn write(&mut self, writes: &[Write]) -> Result<(), ReadError> {
+        let is_refused = |put: &Put| {
+            put.lease != 0 && !self.leases.contains_key(&put.lease)
+                || (put.ignore_value || put.ignore_lease) && self.current(&put.key).is_none()
+        };
+        if writes
+            .iter()
+            .any(|write| matches!(write, Write::Put(put) if is_refused(put)))
+        {
+            return Ok(());
+        }
+        for write in writes {
+            match write {
+                Write::Put(put) => self.put(put)?,
+                Write::Delete(Delete { key, range_end }) => {
+                    let versions = self.range(key, range_end).into_iter();
+                    self.delete(versions.map(|version| version.key.clone()).collect())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, put: &Put) -> Result<(), ReadError> {
+        let revision = self.next_revision();
+        let mut version = self.current(&put.key).cloned().unwrap_or_else(|| Version {
+            key: put.key[..].into(),
+            created: revision,
+            ..Version::default()
+        });
+        version.revision = revision;
+        version.number = version.number.saturating_add(1);
+        if !put.ignore_value {
+            let (offset, bytes) = (self.log_values_bytes, put.value.len());
+            self.history.log_values.write_all_at(&put.value, offset)?;
+            self.log_values_bytes += bytes as u64;
+            version.value = Position {
+                revision,
+                offset,
+                bytes,
+            };
+        }
+        if !put.ignore_lease {
+            version.lease = put.lease;
+        }
+        self.add(version)
+    }
+
+    fn delete(&mut self, keys: BTreeSet<Key>) -> Result<(), ReadError> {
+        let revision = self.next_revision();
+        keys.into_iter().try_for_each(|key| {
+            self.add(Version {
+                key,
+                revision,
+                ..Version::default()
+            })
+        })
+    }
+
+    fn grant(&mut self, lease: i64, seconds: i64) {
+        self.leases.entry(lease).or_default();
+        self.history.lease_seconds.entry(lease).or_insert(seconds);
+    }
+
+    /// Makes a version the current one of its key.
+    fn add(&mut self, mut version: Version) -> Result<(), ReadError> {
+        let versions = &mut self.history.versions;
+        if versions.len() == VERSIONS_MAX {
+            return Err(ReadError::unsupported(
+                "There are too many keys and changes.",
+            ));
+        }
+        version.previous = if version.is_deletion() {
+            self.live.remove(&version.key)
+        } else {
+            self.live.insert(version.key.clone(), versions.len() as u32)
+        };
+        if let Some(previous) = version.previous
+            && let Some(keys) = self.leases.get_mut(&versions[previous as usize].lease)
+        {
+            keys.remove(&version.key);
+        }
+        if let Some(keys) = self
+            .leases
+            .get_mut(&version.lease)
+            .filter(|_| !version.is_deletion())
+        {
+            keys.insert(version.key.clone());
+        }
+        versions.push(version);
+        Ok(())
+    }
+
+    fn current(&self, key: &[u8]) -> Option<&Version> {
+        self.live
+            .get(key)
+            .map(|index| &self.history.versions[*index as usize])
+    }
+
+    /// The current versions of the keys in a range. Without an end, it is only this key.
+    fn range(&self, key: &[u8], end: &[u8]) -> Vec<&Version> {
+        let end = match end {
+            [] => Included(key),
+            [0] => Unbounded,
+            end => Excluded(end.max(key)),
+        };
+        let live = self.live.range::<[u8], _>((Included(key), end));
+        live.map(|(_, index)| &self.history.versions[*index as usize])
+            .collect()
+    }
+
+    /// Returns the history, if the replay has led to exactly the revision and the keys that etcd itself has stored.
+    ///
+    /// Leases without keys aren't compared, because etcd 3.4 stores them without noting the index.
+    pub(super) fn finish(self, later: &Database, revision: u64) -> Result<History, ReadError> {
+        let (mut is_same, mut keys) = (*self.history.revisions.end() == revision, 0);
+        later.for_each_live(&|_| true, &mut |entry| {
+            let ours = self
+                .current(entry.key)
+                .map(|ours| self.history.stored(ours));
+            is_same &= ours.transpose()? == Some(KeyValue::decode(entry.stored.1)?);
+            keys += 1;
+            Ok(())
+        })?;
+        if is_same && keys == self.live.len() {
+            Ok(self.history)
+        } else {
+            Err(ReadError::unsupported(
+                "The earlier backup and the log don't add up to the data in the snapshot.",
+            ))
+        }
+    }
+}
+
+/// Whether etcd refuses a request while it is full. For a transaction, it doesn't matter which branch has the put.
+fn needs_space(request: &InternalRaftRequest) -> bool {
+    let transaction = request.transaction.iter();
+    let mut operations = transaction.flat_map(|one| one.success.iter().chain(&one.failure));
+    request.put.is_some() || request.grant.is_some() || operations.any(|one| one.put.is_some())
+}

@@ -1,0 +1,135 @@
+//! The requests in etcd's log, with only the fields that change keys.
+//!
+//! Source: etcd, `api/etcdserverpb/raft_internal.proto` and `rpc.proto`.
+
+use prost::Message;
+
+/// Only one of the fields after the header is set.
+#[derive(Message)]
+pub(super) struct InternalRaftRequest {
+    /// Only requests of etcd's API version 3 have a header.
+    #[prost(bytes = "vec", optional, tag = "100")]
+    pub header: Option<Vec<u8>>,
+    #[prost(message, optional, tag = "4")]
+    pub put: Option<Put>,
+    #[prost(message, optional, tag = "5")]
+    pub delete: Option<Delete>,
+    #[prost(message, optional, tag = "6")]
+    pub transaction: Option<Transaction>,
+    #[prost(message, optional, tag = "8")]
+    pub grant: Option<Grant>,
+    #[prost(message, optional, tag = "9")]
+    pub revoke: Option<Revoke>,
+    #[prost(message, optional, tag = "10")]
+    pub alarm: Option<Alarm>,
+}
+
+#[derive(Message)]
+pub(super) struct Put {
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: Vec<u8>,
+    #[prost(int64, tag = "3")]
+    pub lease: i64,
+    #[prost(bool, tag = "5")]
+    pub ignore_value: bool,
+    #[prost(bool, tag = "6")]
+    pub ignore_lease: bool,
+}
+
+#[derive(Message)]
+pub(super) struct Delete {
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub range_end: Vec<u8>,
+}
+
+#[derive(Message)]
+pub(super) struct Transaction {
+    #[prost(message, repeated, tag = "1")]
+    pub conditions: Vec<Compare>,
+    #[prost(message, repeated, tag = "2")]
+    pub success: Vec<Operation>,
+    #[prost(message, repeated, tag = "3")]
+    pub failure: Vec<Operation>,
+}
+
+/// At most one field is set. None is for a read.
+#[derive(Message)]
+pub(super) struct Operation {
+    #[prost(message, optional, tag = "2")]
+    pub put: Option<Put>,
+    #[prost(message, optional, tag = "3")]
+    pub delete: Option<Delete>,
+    #[prost(message, optional, tag = "4")]
+    pub transaction: Option<Transaction>,
+}
+
+#[derive(Message)]
+pub(super) struct Compare {
+    #[prost(enumeration = "Operator", tag = "1")]
+    pub operator: i32,
+    #[prost(enumeration = "Target", tag = "2")]
+    pub target: i32,
+    #[prost(bytes = "vec", tag = "3")]
+    pub key: Vec<u8>,
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    #[prost(int64, tag = "5")]
+    pub create_revision: i64,
+    #[prost(int64, tag = "6")]
+    pub mod_revision: i64,
+    #[prost(bytes = "vec", tag = "7")]
+    pub value: Vec<u8>,
+    #[prost(int64, tag = "8")]
+    pub lease: i64,
+    #[prost(bytes = "vec", tag = "64")]
+    pub range_end: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, prost::Enumeration)]
+pub(super) enum Operator {
+    Equal = 0,
+    Greater = 1,
+    Less = 2,
+    NotEqual = 3,
+}
+
+#[derive(Clone, Copy, Debug, prost::Enumeration)]
+pub(super) enum Target {
+    Version = 0,
+    CreateRevision = 1,
+    ModRevision = 2,
+    Value = 3,
+    Lease = 4,
+}
+
+#[derive(Message)]
+pub(super) struct Grant {
+    #[prost(int64, tag = "1")]
+    pub ttl: i64,
+    #[prost(int64, tag = "2")]
+    pub id: i64,
+}
+
+#[derive(Message)]
+pub(super) struct Revoke {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+}
+
+/// The values of [`Alarm::action`] that change something.
+pub(super) const ACTIVATE: i32 = 1;
+pub(super) const DEACTIVATE: i32 = 2;
+
+#[derive(Message)]
+pub(super) struct Alarm {
+    #[prost(int32, tag = "1")]
+    pub action: i32,
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+    #[prost(int32, tag = "3")]
+    pub alarm: i32,
+}
