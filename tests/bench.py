@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,9 +26,11 @@ import pytest
 
 import function
 import large_database
+from command import Command
 from conftest import Aws
 from emulated_aws.aws import OPERATIONS
 from emulated_aws.call import Answer, Call
+from history import snapshot_of
 from images import put_on
 from small_disk import small_disk
 from test_terraform import start_terraform
@@ -195,6 +198,43 @@ def objects(_: Aws) -> None:
         report(f"  {what}: {verdict} {factor * limit:.2f} s and 200 MB", duration, peak)
 
 
+def replay(aws: Aws, megabytes: int = 500, log_megabytes: int = 320) -> None:
+    """`get --at` with a log of 320 MB on a database of 500 MB. The times are those of the command's processor."""
+    if not shutil.which("time"):
+        print("replay: not measured. GNU time isn't installed.")
+        return
+    cluster, start = aws.cluster(masters=1, etcd_clusters=("main",)), Command._start
+
+    def start_measured(run: Command, line: list[Any], *rest: Any) -> None:
+        start(run, ["time", "--format=%U %S %M", *line], *rest)
+
+    def get(*options: str) -> tuple[float, int, datetime]:
+        """The seconds, the peak memory in KiB, and when a Lease was last renewed."""
+        with patch.object(Command, "_start", start_measured), patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)):
+            run = aws.command("get", cluster.name, f"lease/node-{0:031}", "-n", "kube-system", "-o", "yaml", *options)
+        assert run.returncode == 0, run
+        user, system, peak = run.stderr.split()[-3:]
+        return float(user) + float(system), int(peak), datetime.fromisoformat(re.search(r"renewTime: \D?([-:T\d]+)", run.stdout)[1])
+
+    with tempfile.TemporaryDirectory() as directory:
+        began = aws.now.replace(microsecond=0)
+        epoch = int(began.replace(tzinfo=UTC).timestamp())
+        earlier, later, between = large_database.volumes_with_log(Path(directory), megabytes, log_megabytes, epoch)
+        ended = began + timedelta(seconds=between)
+        snapshot_of(aws, cluster, earlier, began)
+        aws.advance(seconds=between)
+        snapshot_of(aws, cluster, later, ended)
+        at = ended - timedelta(seconds=30)
+        plain, plain_peak, _ = get()
+        duration, peak, renewed = get("--at", f"{at:%Y-%m-%dT%H:%M:%SZ}")
+    assert at - timedelta(seconds=25) <= renewed <= at, (renewed, at)
+    print(f"replay: processor time with a log of {log_megabytes} MB on a database of {megabytes} MB")
+    report("  get, which reads one snapshot", plain, plain_peak)
+    for what, taken in (("get --at", duration), ("what --at adds", duration - plain)):
+        verdict = "within" if taken < 15 and peak * 1024 < 300e6 else "NOT WITHIN"
+        report(f"  {what}: {verdict} 15 s and 300 MB", taken, peak)
+
+
 def fastest_run(*command: Any) -> tuple[float, int, str]:
     """The seconds, the peak memory in KiB and the output of the fastest of three runs, each in a new directory."""
 
@@ -257,7 +297,8 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 
 def main() -> None:
     function.binary = lambda name: function.ROOT / "target/release" / name
-    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, objects)}
+    patch("command.binary", function.binary).start()
+    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, objects, replay)}
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()

@@ -13,7 +13,9 @@ import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from images import FIXTURES, _make, _make_filesystem, _state, message
+import google_crc32c
+
+from images import FIXTURES, _make, _make_filesystem, _state, _varint, message
 from written_volume import fields
 
 PAGE = 4096
@@ -59,16 +61,65 @@ def volume(directory: Path, size: int, keys: int | None = None) -> Path:
 
     It is full of Secrets. With `keys`, there are only so many, and the rest are their old versions.
     """
-    files, image, noise = directory / "files", directory / "volume.img", random.Random(0)
-    database = files / "data/token/member/snap/db"
-    database.parent.mkdir(parents=True)
-    (files / "state").write_bytes(_state("token", ["etcd-a"]))
-    writer, encrypted = _Writer(database), b"k8s:enc:aescbc:v1:key1:"
+    writer, encrypted, noise = _Writer(_member(directory) / "snap/db"), b"k8s:enc:aescbc:v1:key1:", random.Random(0)
     numbers = itertools.cycle(range(keys)) if keys else itertools.count()
     secrets = ((b"/registry/secrets/shop/%d" % number, encrypted + noise.randbytes(16_000)) for number in numbers)
     writer.add(_real_objects().items())
     writer.add(itertools.takewhile(lambda _: writer.file.tell() < size, secrets))
     writer.finish()
+    return _image(directory, size)
+
+
+def volumes_with_log(directory: Path, megabytes: int, log_megabytes: int, began: int) -> tuple[Path, Path, int]:
+    """Two volumes with 500 objects for each MB, and the seconds between them. `began` is in seconds since 1970.
+
+    In the log of the second, 1,000 Leases are renewed every 10 s, as those of nodes are. Its database is compacted.
+    """
+    real, members = _real_objects(), {b"a": b'{"id":10,"name":"etcd-a"}'}
+    shop = [(key, value) for key, value in real.items() if b"shop" in key.split(b"/") and b"/events/" not in key]
+    writers = []
+    for name in ("earlier", "later"):
+        writers.append(writer := _Writer(_member(directory / name) / "snap/db"))
+        names = (namespace(number).encode() for number in itertools.cycle(range(megabytes * 500 // len(shop))))
+        copies = ((key.replace(b"shop", name), value.replace(b"shop", name)) for name in names for key, value in shop)
+        writer.add(real.items())
+        writer.add(itertools.takewhile(lambda _, file=writer.file: file.tell() < megabytes * 1e6, copies))
+    earlier, later = writers
+    earlier.finish(members=members)
+
+    [(lease_key, lease)] = [item for item in real.items() if item[0].startswith(b"/registry/leases/")]
+    old_name, metadata = lease_key.rpartition(b"/")[2], fields(fields(fields(lease[4:])[2][0])[1][0])
+    old_time = _varint(fields(metadata[8][0])[1][0])
+    log, first, records = _Log(directory / "later/files/data/token/member/wal"), next(later.revisions), {}
+    for number in itertools.takewhile(lambda _: log.bytes < log_megabytes * 1e6, itertools.count()):
+        (renewals, node), revision, seconds = divmod(number, 1000), first + number, number // 100
+        name = b"node-%0*d" % (len(old_name) - 5, node)
+        key, value = lease_key.replace(old_name, name), lease.replace(old_name, name)
+        value = value.replace(old_time, _varint(began + node // 100), 1).replace(old_time, _varint(began + seconds))
+        # The API server writes if the key's revision is the one that it has read, and otherwise reads again.
+        unchanged = message((2, 2), (3, key), (6, revision - 1000 if renewals else 0))
+        put, read = message((2, message((1, key), (2, value)))), message((1, message((1, key))))
+        log.add(message((6, message((1, unchanged), (2, put), (3, read))), (100, message((1, revision)))))
+        records[node] = revision, b"", message((1, key), (2, first + node), (3, revision), (4, renewals + 1), (5, value))
+    log.file.close()
+    later.add_records(sorted(records.values()))
+    later.finish(members=members, meta={b"consistent_index": log.index.to_bytes(8, "big")})
+    size = (megabytes + log_megabytes) << 20
+    return _image(directory / "earlier", size), _image(directory / "later", size), seconds + 1
+
+
+def _member(directory: Path) -> Path:
+    """Begins the files of a volume, and returns etcd's folder `member`."""
+    member = directory / "files/data/token/member"
+    (member / "snap").mkdir(parents=True)
+    (directory / "files/state").write_bytes(_state("token", ["etcd-a"]))
+    return member
+
+
+def _image(directory: Path, size: int) -> Path:
+    """Turns the files of a volume, which have about `size` bytes, into its image."""
+    files, image = directory / "files", directory / "volume.img"
+    database = files / "data/token/member/snap/db"
     os.truncate(database, database.stat().st_size // PAGE * PAGE)  # only a snapshot has a checksum
     _make_filesystem(files, image, f"{(size >> 20) * 9 // 8 + 64}M")
     shutil.rmtree(files)
@@ -98,22 +149,60 @@ def _real_objects() -> dict[bytes, bytes]:
     return {key: value[0] for key, value in newest.items() if value}
 
 
+class _Log:
+    """Writes etcd's write-ahead log, from index 2 on. Source: etcd, `server/storage/wal`."""
+
+    METADATA, ENTRY, STATE, CHECKSUM = 1, 2, 3, 4
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        self.index, self.bytes = 1, 0
+        self._directory, self._sequence, self._checksum = directory, itertools.count(), 0
+        self._begin_file()
+
+    def add(self, request: bytes) -> None:
+        if self.file.tell() >= 64e6:
+            self.file.close()
+            self._begin_file()
+        self.index += 1
+        self._record(self.ENTRY, message((1, 0), (2, 1), (3, self.index), (4, request)))
+        self._record(self.STATE, message((1, 1), (3, self.index)))
+
+    def _begin_file(self) -> None:
+        self.file = (self._directory / f"{next(self._sequence):016x}-{self.index + 1:016x}.wal").open("wb")
+        self._record(self.CHECKSUM, b"")
+        self._record(self.METADATA, message((1, 10), (2, 1)))
+
+    def _record(self, kind: int, data: bytes) -> None:
+        self._checksum = google_crc32c.extend(self._checksum, data)
+        record = message((1, kind), (2, self._checksum), (3, data))
+        padding = -len(record) % 8
+        self.bytes += self.file.write(struct.pack("<I3xB", len(record), padding and 0x80 | padding) + record + bytes(padding))
+
+
 class _Writer:
     """Writes a snapshot as `etcdctl snapshot save` does: a database and its SHA-256."""
 
     def __init__(self, path: Path, first_revision: int = 2) -> None:
         self.file = path.open("w+b")
         self.file.seek(2 * PAGE)
-        self._revisions = itertools.count(first_revision)
+        self.revisions = itertools.count(first_revision)
         # The first name and the number of each page of the bucket `key`.
         self._pages: list[tuple[bytes, int]] = []
 
     def add(self, changes: Iterable[Change]) -> None:
+        self.add_records(
+            (revision, b"", message((1, key), (2, revision), (3, revision), (4, 1), (5, value)))
+            if value
+            else (revision, b"t", message((1, key)))
+            for (key, value), revision in zip(changes, self.revisions)
+        )
+
+    def add_records(self, records: Iterable[tuple[int, bytes, bytes]]) -> None:
+        """Each has a revision, the mark `t` if it is a deletion, and what etcd stores."""
         entries, size = [], 0
-        for key, value in changes:
-            revision = next(self._revisions)
-            name = struct.pack(">QcQ", revision, b"_", 0) + (b"" if value else b"t")
-            record = message((1, key), (2, revision), (3, revision), (4, 1), (5, value)) if value else message((1, key))
+        for revision, mark, record in records:
+            name = struct.pack(">QcQ", revision, b"_", 0) + mark
             # Like bbolt, this puts at least two entries on a page.
             if len(entries) > 1 and size + len(record) > 0.9 * PAGE:
                 self._pages.append((entries[0][0], self._leaf(entries)))
