@@ -123,7 +123,7 @@ def test_the_backups_of_a_cluster_are_named_by_time_or_id(aws):
     for options in (["--from", "36h ago"], ["--from", first, "--to", second]):
         done = aws.command("diff", cluster.name, *options)
         assert (done.returncode, done.stdout) == (0, CHANGES), done
-        assert done.stderr.index(first) < done.stderr.index(second)
+        assert f"From {first}" in done.stderr and f"to   {second}" in done.stderr
     done = aws.command("diff", cluster.name, "--from", second, "--to", "2026-11-22 12:00", "deploy")
     assert done.stdout == "created  Deployment shop/web\n" and "--from is later than --to" in done.stderr
     done = aws.command("diff", cluster.name, "--from", "2026-11-01 12:00")

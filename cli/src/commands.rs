@@ -7,6 +7,7 @@ mod converge;
 mod diff;
 mod download;
 mod get;
+mod history;
 mod restore;
 mod undelete;
 pub mod watch;
@@ -67,6 +68,8 @@ pub enum Look {
     Get(get::Arguments),
     /// Show which objects were created, changed and deleted between two backups
     Diff(diff::Arguments),
+    /// Show each change of objects with its time, from etcd's log in the snapshots
+    History(history::Arguments),
     /// Print deleted objects as YAML for kubectl create -f -, from the newest backup that has them
     Undelete(undelete::Arguments),
     /// Save a backup as a file for etcdutl snapshot restore. It has all Secrets
@@ -143,6 +146,7 @@ impl Look {
         match self {
             Self::Get(arguments) => get::run(arguments, reader, ui).await,
             Self::Diff(arguments) => diff::run(arguments, reader, ui).await,
+            Self::History(arguments) => history::run(arguments, reader, ui).await,
             Self::Undelete(arguments) => undelete::run(arguments, reader, ui).await,
             Self::Download(arguments) => download::run(arguments, reader, ui).await,
         }

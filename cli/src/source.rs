@@ -235,7 +235,7 @@ impl<'a> Reader<'a> {
         Ok(State::new(choice.backup, choice.opened))
     }
 
-    async fn account(&self) -> &Account<'a> {
+    pub async fn account(&self) -> &Account<'a> {
         self.account
             .get_or_init(|| Account::new(self.options, self.ui))
             .await

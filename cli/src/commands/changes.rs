@@ -6,7 +6,9 @@ use clap::Args;
 use etcd_backup_core::text::{count, is_control, shown};
 use etcd_backup_kubernetes::compare::{Change, Filter, Verb, Version};
 use etcd_backup_kubernetes::selection::Selection;
+use etcd_data::ReadError;
 use itertools::Itertools;
+use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::ui::{Ui, print};
@@ -26,16 +28,27 @@ pub struct Details {
 }
 
 #[derive(Serialize)]
-struct Answer<'a> {
-    changes: Vec<Item<'a>>,
+struct Answer {
+    changes: Vec<Item>,
 }
 
 #[derive(Serialize)]
-struct Item<'a> {
+pub struct Item {
     #[serde(flatten)]
-    change: &'a Change,
+    pub change: Change,
+    #[serde(flatten)]
+    pub origin: Option<Origin>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    patch: Option<String>,
+    pub patch: Option<String>,
+}
+
+/// When a change was made, and by which program.
+#[derive(Serialize)]
+pub struct Origin {
+    /// The state at this time doesn't have the change yet.
+    pub at: Timestamp,
+    pub revision: u64,
+    pub by: Option<String>,
 }
 
 impl Details {
@@ -47,35 +60,60 @@ impl Details {
         }
     }
 
-    /// Prints the result of a command. `versions` reads the object before and after a change, if its patch is needed.
-    pub fn print<T>(
+    /// The patch of a change, if it is asked for. `versions` reads the object before and after the change.
+    pub fn patch(
         &self,
-        changes: &[(Change, T)],
-        versions: impl Fn(&T) -> Result<[Option<Version>; 2], Failure>,
+        filter: &Filter,
+        change: &Change,
+        versions: impl FnOnce() -> Result<[Option<Version>; 2], ReadError>,
+    ) -> Result<Option<String>, ReadError> {
+        let versions = self.patch.then(versions).transpose()?;
+        let hunks = versions.and_then(|versions| filter.patch(change, versions));
+        Ok(hunks.map(|hunks| unified_diff(change, &hunks)))
+    }
+
+    /// Prints the result of a command.
+    pub fn print(
+        &self,
+        items: impl Iterator<Item = Result<Item, ReadError>>,
         filter: &Filter,
         ui: &Ui,
     ) -> Result<(), Failure> {
-        let mut items = Vec::new();
-        for (change, origin) in changes {
-            let versions = self.patch.then(|| versions(origin)).transpose()?;
-            let patch = versions.and_then(|versions| filter.patch(change, versions));
-            let patch = patch.map(|hunks| unified_diff(change, &hunks));
+        let (mut changes, mut hides_patches) = (Vec::new(), false);
+        for item in items {
+            let item = item?;
+            hides_patches |= self.patch && filter.hides_patch(&item.change);
             if ui.format != Format::Text {
-                items.push(Item { change, patch });
+                changes.push(item);
                 continue;
             }
-            print(&line(change));
-            if let Some(patch) = patch.filter(|patch| !patch.is_empty()) {
+            let line = line(&item.change);
+            print(&match item.origin {
+                Some(Origin {
+                    at, by: Some(by), ..
+                }) => format!("{at}  {line}  by {}", shown(&by)),
+                Some(Origin { at, .. }) => format!("{at}  {line}"),
+                None => line,
+            });
+            if let Some(patch) = item.patch.filter(|patch| !patch.is_empty()) {
                 print(&(patch.lines().map(coloured).join("\n") + "\n"));
             }
         }
         if ui.format != Format::Text {
-            ui.result(&Answer { changes: items }, "");
+            ui.result(&Answer { changes }, "");
         }
-        if self.patch && changes.iter().any(|(change, _)| filter.hides_patch(change)) {
+        if hides_patches {
             ui.note("Secrets only have patches with --secrets.");
         }
         Ok(())
+    }
+
+    pub fn say_no_changes(&self, ui: &Ui) {
+        ui.note(if self.all {
+            "No changes."
+        } else {
+            "No changes. --all also shows what changes by itself."
+        });
     }
 }
 

@@ -9,7 +9,7 @@ use etcd_data::database::{Database, Position};
 use itertools::Itertools;
 use jiff::Timestamp;
 
-use super::changes::Details;
+use super::changes::{Details, Item};
 use crate::source::{Reader, Source, Which, wrong_usage};
 use crate::ui::Ui;
 use crate::{Exit, Failure, time};
@@ -101,19 +101,17 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
     let mut changes = compare(databases, &filter)?;
     changes.sort_unstable_by(|(one, _), (other, _)| one.order().cmp(&other.order()));
     filter.fold(&mut changes);
-    details.print(
-        &changes,
-        |positions| Ok(read(databases, positions)?),
-        &filter,
-        ui,
-    )?;
     if changes.is_empty() {
-        ui.note(if filter.all {
-            "No changes."
-        } else {
-            "No changes. --all also shows what changes by itself."
-        });
+        details.say_no_changes(ui);
     }
+    let items = changes.into_iter().map(|(change, positions)| {
+        Ok(Item {
+            patch: details.patch(&filter, &change, || read(databases, &positions))?,
+            origin: None,
+            change,
+        })
+    });
+    details.print(items, &filter, ui)?;
     Ok(Exit::Success)
 }
 
@@ -122,8 +120,7 @@ fn compare(
     databases: [&Database; 2],
     filter: &Filter,
 ) -> Result<Vec<(Change, Positions)>, ReadError> {
-    let is_wanted =
-        |key: &[u8]| Key::parse(key).is_some_and(|key| filter.selection.may_match(&key));
+    let is_wanted = |key: &[u8]| Key::parse(key).is_some_and(|key| filter.may_show(&key));
     let (before, after) = (
         databases[0].live(&is_wanted)?,
         databases[1].live(&is_wanted)?,

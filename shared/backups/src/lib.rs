@@ -14,3 +14,4 @@ pub mod records;
 pub mod replay;
 pub mod snapshot_volume;
 pub mod state_store;
+pub mod walk;

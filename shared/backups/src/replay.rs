@@ -52,12 +52,8 @@ impl Replay {
         logs: Vec<&Backup>,
         until: Timestamp,
     ) -> Result<Result<Self, NoReplay>, AwsError> {
-        if logs.iter().all(|log| log.is_pending) {
-            return Ok(Err(match logs.first() {
-                Some(pending) => NoReplay::Pending(pending.id.clone()),
-                None if catalog.has_volumes => NoReplay::OnlyOnVolumes,
-                None => NoReplay::NoSnapshot,
-            }));
+        if let Some(why) = lack_of_logs(catalog, &logs) {
+            return Ok(Err(why));
         }
         let (mut best, mut failures, mut tried) = (None::<Self>, Vec::new(), BTreeSet::new());
         for log in logs {
@@ -168,6 +164,16 @@ impl Replay {
         })
         .await
     }
+}
+
+/// Why there is nothing to replay, if none of these snapshots is completed.
+pub(crate) fn lack_of_logs(catalog: &Catalog, logs: &[&Backup]) -> Option<NoReplay> {
+    let why = match logs.first() {
+        Some(pending) => NoReplay::Pending(pending.id.clone()),
+        None if catalog.has_volumes => NoReplay::OnlyOnVolumes,
+        None => NoReplay::NoSnapshot,
+    };
+    logs.iter().all(|log| log.is_pending).then_some(why)
 }
 
 /// The snapshots whose logs may have this time, the earliest first.

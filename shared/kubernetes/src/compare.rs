@@ -19,6 +19,8 @@ const SELF_CHANGING: [&str; 5] = [
     "ipaddresses",
     "leases",
 ];
+/// The note of a deletion that has begun, and not ended.
+const TERMINATING: &str = "still terminating";
 /// After this time, the search for the shortest patch ends. The patch is then longer, but still correct.
 const PATCH_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -108,13 +110,21 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Whether changes of this key may be worth showing, as far as that is known without its values.
+    pub fn may_show(&self, key: &Key) -> bool {
+        if key.group.is_none() && SELF_CHANGING.contains(&key.plural) {
+            return (self.all || self.selection.has_kinds())
+                && self.selection.matches(key, &key.kind(&[]));
+        }
+        self.selection.may_match(key)
+    }
+
     /// The change between two values of a key, if it is worth showing. `None` means that the key doesn't exist.
     pub fn change(&self, key: &Key, before: Option<&[u8]>, after: Option<&[u8]>) -> Option<Change> {
         let stored = after.or(before).filter(|_| before != after)?;
         let kind = key.kind(stored);
         let hides_objects = !self.all && !self.selection.has_kinds();
-        let is_self_changing = key.group.is_none() && SELF_CHANGING.contains(&key.plural);
-        if !self.selection.matches(key, &kind) || (hides_objects && is_self_changing) {
+        if !self.may_show(key) || !self.selection.matches(key, &kind) {
             return None;
         }
         let sides = [before, after].map(|stored| stored.map(metadata));
@@ -125,7 +135,7 @@ impl Filter {
         let is_terminating = |metadata: &Value| !metadata["deletionTimestamp"].is_null();
         let (change, note) = match (&sides[0], &sides[1]) {
             (Some(Ok(old)), Some(Ok(new))) if is_terminating(new) && !is_terminating(old) => {
-                (Verb::Deleted, Some("still terminating".to_owned()))
+                (Verb::Deleted, Some(TERMINATING.to_owned()))
             }
             (Some(Ok(old)), Some(Ok(new))) if old["uid"] != new["uid"] => {
                 (Verb::Changed, Some("deleted and created again".to_owned()))
@@ -164,8 +174,42 @@ impl Filter {
 
     /// Counts the objects of each deleted namespace and definition, and removes their changes unless they are asked for.
     ///
-    /// The changes must be sorted by time or by [`Change::order`]. Each has a `T` of the caller.
+    /// The changes must be sorted by [`Change::order`]. Each has a `T` of the caller.
     pub fn fold<T>(&self, changes: &mut Vec<(Change, T)>) {
+        self.fold_objects(changes, self.all || self.selection.namespace.is_some());
+    }
+
+    /// Like [`Self::fold`], for changes in the order of time. Of each deletion, only the beginning remains.
+    pub fn fold_history<T>(&self, changes: &mut Vec<(Change, T)>) {
+        // Where the deletions are that haven't ended yet.
+        let mut begun = HashMap::new();
+        for (change, own) in std::mem::take(changes) {
+            let namespace = change.namespace.clone();
+            let is_in_terminating = namespace.clone().is_some_and(|name| {
+                begun.contains_key(&(Role::Namespace, "Namespace".to_owned(), None, name))
+            });
+            let id = (
+                change.role.clone(),
+                change.kind.clone(),
+                namespace,
+                change.name.clone(),
+            );
+            if change.change != Verb::Deleted {
+                if !self.all && (is_in_terminating || begun.contains_key(&id)) {
+                    continue;
+                }
+            } else if change.note.as_deref() == Some(TERMINATING) {
+                begun.insert(id, changes.len());
+            } else if let Some(index) = begun.remove(&id) {
+                changes[index].0.note = None;
+                continue;
+            }
+            changes.push((change, own));
+        }
+        self.fold_objects(changes, self.all);
+    }
+
+    fn fold_objects<T>(&self, changes: &mut Vec<(Change, T)>, keeps_objects: bool) {
         if self.selection.has_kinds() {
             return;
         }
@@ -193,7 +237,7 @@ impl Filter {
                 (role, Verb::Created) => drop(deleted.remove(&(role, name))),
             }
         }
-        if !self.all && self.selection.namespace.is_none() {
+        if !keeps_objects {
             let mut is_folded = is_folded.into_iter();
             changes.retain(|_| is_folded.next() == Some(false));
         }
@@ -239,7 +283,9 @@ impl Filter {
 
 fn has_controller(metadata: &Value) -> bool {
     let mut owners = metadata["ownerReferences"].as_array().into_iter().flatten();
+    // Kubernetes keeps an APIService with this label for the group of each definition.
     owners.any(|owner| owner["controller"] == true)
+        || metadata["labels"]["kube-aggregator.kubernetes.io/automanaged"].is_string()
 }
 
 fn without_self_changing(Object { mut json, .. }: Object) -> Value {
@@ -247,8 +293,14 @@ fn without_self_changing(Object { mut json, .. }: Object) -> Value {
         fields.remove("status");
     }
     if let Some(Value::Object(metadata)) = json.get_mut("metadata") {
-        metadata.retain(|name, _| {
-            !["generation", "managedFields", "resourceVersion"].contains(&name.as_str())
+        if let Some(Value::Object(annotations)) = metadata.get_mut("annotations") {
+            // A controller counts the rollouts of a Deployment there.
+            annotations.retain(|name, _| name != "deployment.kubernetes.io/revision");
+        }
+        metadata.retain(|name, value| match name.as_str() {
+            "generation" | "managedFields" | "resourceVersion" => false,
+            "annotations" => value.as_object().is_none_or(|all| !all.is_empty()),
+            _ => true,
         });
     }
     json

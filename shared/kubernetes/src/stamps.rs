@@ -37,6 +37,15 @@ impl Stamps {
         }
     }
 
+    /// The program that has made the change from the previous version, as it calls itself. It may have control codes.
+    ///
+    /// `None` if the program has only removed fields, or has left the same stamp before.
+    pub fn manager_since(self, previous: &Self) -> Option<String> {
+        let entries = self.managers.into_iter();
+        let new = entries.filter(|entry| !previous.managers.contains(entry));
+        new.max().map(|(_, manager)| manager)
+    }
+
     /// The time of the latest change that has left one.
     pub fn changed(&self) -> Option<Timestamp> {
         self.managers.iter().filter_map(|(at, _)| *at).max()
