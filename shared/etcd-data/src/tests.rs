@@ -2,6 +2,7 @@
 
 mod databases;
 mod filesystems;
+mod history;
 mod volumes;
 
 use std::collections::{BTreeMap, HashMap};
