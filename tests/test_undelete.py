@@ -5,11 +5,13 @@ import json
 import re
 import shlex
 import shutil
+from datetime import timedelta
 from typing import Any
 
 import pytest
 import yaml
 
+from history import shop, step
 from images import FIXTURES, damaged, damaged_volume, database_in, kubernetes_objects, put_on
 
 OBJECTS = json.loads((FIXTURES / "kubernetes-objects/objects.json").read_text())["objects"]
@@ -74,6 +76,7 @@ def test_a_deleted_namespace_comes_from_the_newest_backup_that_has_it(aws, clust
     run = undelete(aws, cluster.name, "-n shop --secrets")
 
     assert f"from {cluster.taken[0]} (2026-11-22 07:30:" in run.stderr
+    assert run.stderr.count("etcd's log can't be replayed") == 1
     # A ConfigMap was deleted before the snapshot was taken.
     expected = {
         f"{object['kind']} {object['name']}": object["json"]
@@ -154,6 +157,49 @@ def test_objects_that_only_one_of_the_latest_backups_has_are_found(aws):
     cluster = aws.cluster(etcd_clusters=("main",), masters=1)
     taken = back_up(aws, cluster, ["after"] * 2 + ["before"] + ["after"] * 5, minutes=14)
     assert taken[2] in undelete(aws, cluster.name).stderr
+
+
+def test_the_log_gives_objects_as_they_were_before_their_deletion(aws):
+    cluster = shop(aws)
+    # It was created, edited and deleted between the two backups.
+    fresh = undelete(aws, cluster.name, "cm/fresh -n blog")
+    assert yaml.safe_load(fresh.stdout)["data"] == {"text": "last edit"}
+    assert cluster.log in fresh.stderr and "Warning" not in fresh.stderr
+    assert paste(aws, offered(fresh)[-1]).stdout == fresh.stdout
+
+    # While the namespace was being deleted, the Deployment lost its pods.
+    blog = undelete(aws, cluster.name, "-n blog")
+    assert names(blog) == ["Namespace blog", "ConfigMap fresh", "ConfigMap theme", "Service blog", "Deployment blog"]
+    assert "deletionTimestamp" not in blog.stdout
+    assert re.search(r"Deployment: blog \(as before the deletion at about 2026-12-25T21:43:5[34]Z\)", blog.stderr)
+
+    # This namespace still exists. `guarded` had waited for its finalizer.
+    for line in ("-n shop", "cm -n shop"):
+        run = undelete(aws, cluster.name, line)
+        assert {"ConfigMap guarded", "ConfigMap plain"} <= set(names(run)) and "deletionTimestamp" not in run.stdout
+        assert ("crd/widgets.example.com" in run.stderr) == (line == "-n shop")
+
+    definition = undelete(aws, cluster.name, "crd/widgets.example.com")
+    assert names(definition) == ["CustomResourceDefinition widgets.example.com"]
+    widgets = paste(aws, offered(definition)[1])
+    assert names(widgets) == ["Widget green", "Widget red"]
+
+
+def test_the_search_begins_at_the_state_at_a_time(aws):
+    cluster = shop(aws)
+
+    def before(name: str) -> str:
+        return f"--at {step(name)[0] - timedelta(seconds=1):%FT%TZ}"
+
+    first = undelete(aws, cluster.name, f"cm/fresh -n blog {before('edit the ConfigMap blog/fresh')}")
+    assert yaml.safe_load(first.stdout)["data"] == {"text": "first"}
+    assert paste(aws, offered(first)[-1]).stdout == first.stdout
+    at = before("delete the ConfigMap shop/guarded, which has a finalizer")
+    then = names(undelete(aws, cluster.name, f"cm -n shop {at}"))
+    assert "ConfigMap guarded" in then and "ConfigMap plain" not in then
+    assert names(undelete(aws, cluster.name, f"cm/plain -n shop {at}")) == ["ConfigMap plain"]
+    # The namespace was only waiting for its objects then.
+    assert "ConfigMap fresh" in names(undelete(aws, cluster.name, "-n blog --at 2026-12-25T21:44:01Z"))
 
 
 def test_the_text_says_if_the_backups_of_kops_are_missing(aws, cluster):

@@ -1,11 +1,13 @@
-//! `undelete`: finds the newest backup that has some objects, and prints them for `kubectl create`.
+//! `undelete`: finds the last state of some objects in the backups and in etcd's log, and prints them for `kubectl create`.
 
 mod advice;
+mod log;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use etcd_backup_backups::catalog::Catalog;
+use etcd_backup_backups::read::Opened;
 use etcd_backup_core::backup::{Backup, Next};
 use etcd_backup_core::command::Commands;
 use etcd_backup_core::error::ErrorKind;
@@ -13,6 +15,7 @@ use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{BackupId, ClusterName};
 use etcd_backup_core::problem::{Problem, state_store_note};
 use etcd_backup_core::text::{list, short_list, shown};
+use etcd_backup_core::warning::NoReplay;
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_kubernetes::undelete::{Found, needs, select};
 use etcd_data::database::Position;
@@ -52,6 +55,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
         kinds: BTreeSet::new(),
         has_recreated: false,
         newest: None,
+        no_replay: None,
     };
     let OfSource { source, at, backup } = &arguments.of;
     let objects = if let (Source::Cluster(cluster), None) = (source, backup) {
@@ -85,6 +89,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
         reader,
         state,
         found,
+        deleted_at: &objects.deleted_at,
     };
     ui.note(&advice.text());
     for warning in advice.warnings() {
@@ -97,6 +102,8 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
 struct Objects {
     state: State,
     positions: BTreeMap<Box<[u8]>, Position>,
+    /// When the deletions of objects from etcd's log began, by the revisions of the objects.
+    deleted_at: BTreeMap<u64, Timestamp>,
 }
 
 /// The search for the newest backup that has the namespace, and one of the objects that the person has named.
@@ -111,13 +118,19 @@ struct Search<'a> {
     has_recreated: bool,
     /// The newest objects so far.
     newest: Option<Objects>,
+    /// The newest backup that etcd's log couldn't be replayed onto, and why.
+    no_replay: Option<(Timestamp, NoReplay)>,
 }
 
 impl Search<'_> {
     /// The objects in one state. `None` if it isn't from a time when they existed.
     fn objects_in(&mut self, state: State) -> Result<Option<Objects>, Failure> {
         let positions = state.database.live(&|key| needs(self.selection, key))?;
-        let objects = Objects { state, positions };
+        let objects = Objects {
+            state,
+            positions,
+            deleted_at: BTreeMap::new(),
+        };
         let found = self.select(&objects)?;
         if found.is_in_time {
             return Ok(Some(objects));
@@ -158,6 +171,12 @@ impl Search<'_> {
         if !note.is_empty() {
             ui.warning(note.trim_start());
         }
+        if let Some((base_at, why)) = &self.no_replay {
+            let why = why.text(cluster, &reader.account().await.commands());
+            ui.warning(&format!(
+                "What happened after the backup of {base_at} is only known from backups. {why}"
+            ));
+        }
         if let Some(objects) = self.newest.take() {
             if let Err(Failure { error_message, .. }) = ended {
                 ui.warning(&format!("A newer backup may have the objects, too. The search has ended early: {error_message}"));
@@ -176,7 +195,7 @@ impl Search<'_> {
         }
         Err(self.not_found(&format!(
             "at the time of these backups: {}. Not all older backups were searched, so if the names are right, add --at with a \
-             time at which they existed.",
+             time at which they existed. If they were created after the newest snapshot, take another one now: it has etcd's log.",
             list(self.searched.values().sorted().rev())
         )))
     }
@@ -205,7 +224,8 @@ impl Search<'_> {
                 None => left.start = next + 1,
             }
         }
-        Ok(())
+        let found_at = times.get(left.end).copied();
+        self.in_logs(catalog, limit, found_at).await
     }
 
     /// The objects in the newest data from this time or before. `None` if they aren't there.
@@ -214,27 +234,15 @@ impl Search<'_> {
         catalog: &mut Catalog<'_>,
         at: Timestamp,
     ) -> Result<Option<Objects>, Failure> {
-        // Reading only fails because of AWS or of the disk, and those texts offer no command.
-        let event = Event::new(Action::Plan, &catalog.cluster);
-        let failed = |problem: Problem| problem.error(&event, &Commands::default());
-        loop {
-            let is_allowed = |backup: &Backup, _: Option<&_>| backup.at <= at && !backup.is_pending;
-            let allowed = catalog.read_newest(is_allowed).await.map_err(failed)?;
-            let Next::Take(backup, _) = allowed.newest() else {
-                return Ok(None);
-            };
-            if self.searched.contains_key(&backup.id) {
-                return Ok(None);
-            }
-            // If it can't be read any more, the next round takes another one.
-            if let Some(opened) = catalog.open(backup).await.map_err(failed)? {
-                let objects = self.objects_in(State::new(backup.clone(), opened))?;
-                if objects.is_none() {
-                    self.searched.insert(backup.id.clone(), backup.at);
-                }
-                return Ok(objects);
-            }
+        let is_new = |backup: &Backup| !self.searched.contains_key(&backup.id);
+        let Some((backup, opened)) = open_at(catalog, at, is_new).await? else {
+            return Ok(None);
+        };
+        let objects = self.objects_in(State::new(backup.clone(), opened))?;
+        if objects.is_none() {
+            self.searched.insert(backup.id, backup.at);
         }
+        Ok(objects)
     }
 
     /// `place` ends a sentence, and says what was searched.
@@ -259,4 +267,32 @@ impl Search<'_> {
         };
         Failure::new(ErrorKind::NamespaceNotFound, message)
     }
+}
+
+/// Opens the backup with the newest data from this time or before, if that one is wanted.
+async fn open_at(
+    catalog: &mut Catalog<'_>,
+    at: Timestamp,
+    is_wanted: impl Fn(&Backup) -> bool,
+) -> Result<Option<(Backup, Opened)>, Failure> {
+    loop {
+        let is_allowed = |backup: &Backup, _: Option<&_>| backup.at <= at && !backup.is_pending;
+        let allowed = catalog.read_newest(is_allowed).await;
+        let allowed = allowed.map_err(|problem| failure(catalog, problem))?;
+        let backup = match allowed.newest() {
+            Next::Take(backup, _) if is_wanted(backup) => backup,
+            _ => return Ok(None),
+        };
+        // If it can't be read any more, the next round takes another one.
+        let opened = catalog.open(backup).await;
+        if let Some(opened) = opened.map_err(|problem| failure(catalog, problem))? {
+            return Ok(Some((backup.clone(), opened)));
+        }
+    }
+}
+
+/// Reading only fails because of AWS or of the disk, and those texts offer no command.
+fn failure(catalog: &Catalog, problem: Problem) -> Failure {
+    let event = Event::new(Action::Plan, &catalog.cluster);
+    problem.error(&event, &Commands::default()).into()
 }

@@ -3,6 +3,7 @@
 //! Only one object is in memory at a time. So [`select`] returns where the objects are, and [`Offer::prepare`] edits each
 //! one when it is printed.
 
+mod deleted;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+pub use self::deleted::with_deleted;
 pub use self::rules::{Reason, Volume, needs_service};
 use self::rules::{is_being_deleted, is_recreated, is_written_by_the_cluster, order, text};
 use crate::key::Key;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_core::backup::Source;
 use etcd_backup_core::command::Command;
 use etcd_backup_core::text::{count, short_list, shown};
 use etcd_backup_kubernetes::key::Key;
@@ -10,7 +11,7 @@ use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_kubernetes::undelete::{Found, Offer, is_name, needs_service, resource};
 use etcd_data::database::Position;
 use itertools::Itertools;
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 
 use super::Arguments;
 use crate::source::{Reader, State};
@@ -24,6 +25,7 @@ pub struct Advice<'a, 'r> {
     pub reader: &'a Reader<'r>,
     pub state: &'a State,
     pub found: &'a Found<'a, Position>,
+    pub deleted_at: &'a BTreeMap<u64, Timestamp>,
 }
 
 impl Advice<'_, '_> {
@@ -72,9 +74,11 @@ impl Advice<'_, '_> {
             count(self.found.offers.len(), "object"),
             self.state.name
         )];
-        let offers = self
-            .offers()
-            .map(|offer| (&offer.key, &offer.kind, String::new()));
+        let offers = self.offers().map(|offer| {
+            let deleted_at = self.deleted_at.get(&offer.position.revision);
+            let note = deleted_at.map(|at| format!("as before the deletion at about {at}"));
+            (&offer.key, &offer.kind, note.unwrap_or_default())
+        });
         lines.extend(self.grouped(offers).map(|line| format!("  {line}")));
         let offers = self.offers().map(|offer| (&offer.key, &offer.kind));
         let left_out = self
@@ -96,10 +100,12 @@ impl Advice<'_, '_> {
         if let Some(backup) = &self.state.backup
             && self.offers().all(|offer| offer.kind == "Namespace")
         {
-            let earlier = backup.at - SignedDuration::from_secs(1);
+            let earlier = backup.base().at - SignedDuration::from_secs(1);
             lines.push(format!(
-                "To find objects that were deleted before that time, add --at {earlier}"
+                "To find objects that were deleted earlier, add --at {earlier}"
             ));
+        } else if !self.deleted_at.is_empty() && !self.selection.has_names() {
+            lines.push("To find objects that were deleted earlier, name them, or add --at.".into());
         }
         lines
     }
@@ -134,6 +140,9 @@ impl Advice<'_, '_> {
         let offered = self.offers().filter(|offer| offer.has_objects);
         let offered = names(offered.map(|offer| offer.key.name.to_owned()));
         let custom = self.offers().filter(|offer| offer.has_definition);
+        let is_deleted =
+            |offer: &Offer<Position>| self.deleted_at.contains_key(&offer.position.revision);
+        let may_lack_definitions = self.selection.has_kinds() || custom.clone().any(is_deleted);
         let needed = names(custom.map(|offer| resource(&offer.key)));
         let crds =
             |names: &BTreeSet<String>| names.iter().map(|name| format!("crd/{name}")).collect_vec();
@@ -150,7 +159,7 @@ impl Advice<'_, '_> {
                 "After you have created the definitions, this brings back their objects:",
                 [wait(&offered), create(objects)],
             )
-        } else if !needed.is_empty() && self.selection.has_kinds() {
+        } else if !needed.is_empty() && may_lack_definitions {
             under(
                 "If the definitions were deleted too, they must come first:",
                 [create(crds(&needed)), wait(&needed), create(self.asked())],
@@ -227,18 +236,19 @@ impl Advice<'_, '_> {
         }
     }
 
-    /// The command that prints these objects from the same backup.
+    /// The command that prints these objects from the same backup. A replay has no id, so the same search finds it again.
     fn undelete(&self, objects: Vec<String>) -> Command {
+        let backup = self.state.backup.as_ref();
+        let stored = backup.filter(|backup| !matches!(backup.source, Source::Replay { .. }));
+        let at = self.arguments.of.at.filter(|_| stored.is_none());
         let command = Command::new("etcd-backup undelete").arg(&self.arguments.of.source);
         let command = objects
             .into_iter()
             .fold(command, Command::arg)
             .optional("-n", self.selection.namespace.as_ref())
             .flag("--secrets", self.arguments.secrets)
-            .optional(
-                "--backup",
-                self.state.backup.as_ref().map(|backup| &backup.id),
-            );
+            .optional("--at", at.as_ref())
+            .optional("--backup", stored.map(|backup| &backup.id));
         self.reader.with_place(command)
     }
 
