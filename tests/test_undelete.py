@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from history import shop, step
-from images import FIXTURES, damaged, damaged_volume, database_in, kubernetes_objects, put_on
+from images import FIXTURES, damaged, damaged_volume, database_in, kubernetes_objects, put_on, volume_with
+from test_real_etcd import Member, encode, free_port
 
 OBJECTS = json.loads((FIXTURES / "kubernetes-objects/objects.json").read_text())["objects"]
 BEFORE = FIXTURES / "kubernetes-objects/before.db.gz"
@@ -200,6 +201,55 @@ def test_the_search_begins_at_the_state_at_a_time(aws):
     assert names(undelete(aws, cluster.name, f"cm/plain -n shop {at}")) == ["ConfigMap plain"]
     # The namespace was only waiting for its objects then.
     assert "ConfigMap fresh" in names(undelete(aws, cluster.name, "-n blog --at 2026-12-25T21:44:01Z"))
+
+
+@pytest.mark.skipif(not shutil.which("etcd"), reason="etcd isn't installed")
+def test_a_deletion_begins_with_that_of_the_namespace_or_the_owner(aws, tmp_path):
+    cluster = aws.cluster(etcd_clusters=("main",), masters=1)
+    etcd = Member("etcd-a", tmp_path / "data", free_port())
+    going = {"deletionTimestamp": f"{aws.now:%FT%TZ}"}
+
+    def put(key: str, text: str = "good", **metadata: Any) -> None:
+        kind, name = "Namespace" if key.startswith("namespaces/") else "ConfigMap", key.rpartition("/")[2]
+        metadata |= {"name": name, "uid": name, "labels": {"text": text}}
+        etcd.put(f"/registry/{key}", json.dumps({"apiVersion": "v1", "kind": kind, "metadata": metadata}))
+
+    def delete(*keys: str) -> None:
+        for key in keys:
+            etcd.call("kv/deleterange", {"key": encode(f"/registry/{key}")})
+
+    def snapshot(name: str) -> None:
+        with etcd.paused():
+            put_on(aws, cluster, {"main/a": volume_with(tmp_path / "data", tmp_path / name)})
+        cluster.back_up()
+        aws.advance(hours=1)
+
+    def texts(line: str) -> dict[str, str]:
+        objects = yaml.safe_load_all(undelete(aws, cluster.name, line).stdout)
+        return {object["metadata"]["name"]: object["metadata"]["labels"]["text"] for object in objects}
+
+    try:
+        for key in ("namespaces/kube-system", "namespaces/a", "namespaces/b", "configmaps/a/unwanted", "configmaps/a/wanted"):
+            put(key)
+        snapshot("earlier")
+        delete("configmaps/a/unwanted")
+        put("namespaces/a", **going)
+        put("configmaps/a/wanted", "spoiled")
+        delete("configmaps/a/wanted", "namespaces/a")
+        # A tool creates the namespace again, but not its objects.
+        put("namespaces/a", "again")
+        put("configmaps/b/owner")
+        put("configmaps/b/owned", ownerReferences=[{"uid": "owner"}])
+        put("configmaps/b/owner", **going)
+        put("configmaps/b/owned", "spoiled", ownerReferences=[{"uid": "owner"}])
+        delete("configmaps/b/owned")
+        snapshot("later")
+    finally:
+        etcd.stop()
+
+    assert texts("-n a") == {"a": "again", "wanted": "good"}
+    assert texts("cm/unwanted -n a") == {"unwanted": "good"}
+    assert texts("cm -n b") == {"owned": "good", "owner": "good"}
 
 
 def test_the_text_says_if_the_backups_of_kops_are_missing(aws, cluster):
