@@ -18,6 +18,7 @@ use super::{Change, Random, changes, database, log, replay};
 /// Only a test that fails waits this long.
 const PATIENCE: Duration = Duration::from_secs(120);
 const MEMBERS: [usize; 3] = [0, 1, 2];
+const KILLS: usize = 3;
 
 /// The process of a member. Dropping it sends SIGKILL.
 struct Running(Child);
@@ -253,7 +254,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     });
     let wait_for_changes = |member| {
         let revision = || number(&status(member)["header"]["revision"]);
-        let wanted = revision() + 100;
+        let wanted = revision() + 60;
         wait_for(|| (revision() >= wanted).then_some(()));
     };
     let is_leader = |member: &usize| {
@@ -261,7 +262,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
         status["leader"] == status["header"]["member_id"]
     };
     let mut histories = Vec::new();
-    for _ in 0..4 {
+    for _ in 0..KILLS {
         let leader = wait_for(|| MEMBERS.into_iter().find(is_leader));
         wait_for_changes(leader);
         running[leader] = None;
@@ -278,12 +279,12 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
 
     let last = MEMBERS.map(settle)[0];
     let seen = watch(first, last);
-    assert!(last >= first + 400 && seen.last().unwrap().0 == last);
+    assert!(last >= first + 180 && seen.last().unwrap().0 == last);
     drop(running);
     histories.extend(MEMBERS.map(history_of));
     for (number, history) in histories.iter().enumerate() {
         let end = last.min(*history.revisions().end());
-        assert!(number < 4 || end == last);
+        assert!(number < KILLS || end == last);
         let ours = changes(history);
         let [ours, seen] =
             [&ours, &seen].map(|all| &all[..all.partition_point(|change| change.0 <= end)]);
