@@ -1,5 +1,5 @@
-"""Creates the archive of a release in dist/. It has a zip for each function, a template for CloudFormation without SAM,
-and a Terraform module.
+"""Creates the files of a release in dist/: the command, the stack's archive, and their checksums. The archive has a zip for
+each function, a template for CloudFormation without SAM, and a Terraform module.
 
     cargo lambda build --release --x86-64 --output-format zip
     python deployment/package.py
@@ -12,6 +12,7 @@ import json
 import os
 import shutil
 import sys
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ ROOT = Path(__file__).parent.parent
 BUILT = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "lambda"
 DIST = ROOT / "dist"
 RELEASE = DIST / "etcd-backup"
+COMMAND = DIST / "etcd-backup-linux-x86_64"
 
 CODE_BUCKET = {"Type": "String", "Description": "S3 bucket in this Region with the zips of the functions."}
 # The translator always writes the partition `aws` into this ARN.
@@ -47,6 +49,12 @@ def main() -> None:
     (RELEASE / "template.json").write_text(plain_template(template, functions, zips))
     shutil.copy(ROOT / "deployment/terraform/main.tf", RELEASE)
     shutil.make_archive(str(RELEASE), "gztar", DIST, RELEASE.name)
+    # cargo-lambda links it against an old glibc, so it also runs in CloudShell.
+    with zipfile.ZipFile(BUILT / "etcd-backup/bootstrap.zip") as built:
+        COMMAND.write_bytes(built.read("bootstrap"))
+    COMMAND.chmod(0o755)
+    files = sorted(path for path in DIST.iterdir() if path.is_file())
+    (DIST / "SHA256SUMS").write_text("".join(f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in files))
 
 
 def copy_zip(name: str) -> str:

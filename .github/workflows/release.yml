@@ -9,7 +9,31 @@ permissions:
   contents: read
 
 jobs:
+  # The job `release` builds the command for Linux on x86-64, together with the functions.
+  command:
+    strategy:
+      matrix:
+        include:
+          - {runner: ubuntu-22.04-arm, platform: linux-arm64}
+          - {runner: macos-15, platform: macos-arm64}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: cargo build --locked --release --package etcd-backup
+      - run: target/release/etcd-backup get ./tests/fixtures/kubernetes-objects/before.db.gz
+      - run: cp target/release/etcd-backup "etcd-backup-$PLATFORM"
+        env:
+          PLATFORM: ${{ matrix.platform }}
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        with:
+          name: ${{ matrix.platform }}
+          path: etcd-backup-${{ matrix.platform }}
+
   release:
+    needs: command
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     permissions:
@@ -28,10 +52,16 @@ jobs:
           TAG: ${{ github.ref_name }}
       - run: .ci/run
       - run: make package
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with:
+          path: dist
+          merge-multiple: true
+      - run: sha256sum etcd-backup.tar.gz etcd-backup-* > SHA256SUMS
+        working-directory: dist
       - uses: actions/attest@a1948c3f048ba23858d222213b7c278aabede763 # v4.1.1
         with:
-          subject-path: dist/*.tar.gz
-      - run: gh release create "$TAG" dist/*.tar.gz --draft --verify-tag --title "$TAG" --generate-notes
+          subject-checksums: dist/SHA256SUMS
+      - run: gh release create "$TAG" dist/etcd-backup.tar.gz dist/etcd-backup-* dist/SHA256SUMS --draft --verify-tag --title "$TAG" --generate-notes
         env:
           TAG: ${{ github.ref_name }}
           GH_TOKEN: ${{ github.token }}

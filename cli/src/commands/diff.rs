@@ -72,11 +72,9 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
             )
         }
         (Source::File(_), None, None) => {
-            let later = match which.kinds.as_deref().map(Source::parse) {
-                Some(Ok(file @ Source::File(_))) => file,
-                _ => wrong_usage(
-                    "expected the paths of two files, for example ./before.db ./after.db",
-                ),
+            let Some(Ok(later @ Source::File(_))) = which.kinds.as_deref().map(Source::parse)
+            else {
+                wrong_usage("expected the paths of two files, for example ./before.db ./after.db")
             };
             // The second file has taken the place of the kinds.
             which.kinds = (!which.names.is_empty()).then(|| which.names.remove(0));

@@ -109,6 +109,7 @@ impl Source {
 /// What somebody has found in a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[expect(clippy::large_enum_variant, reason = "nearly all verdicts are good")]
 pub enum Verdict {
     /// It can be restored.
     Good(Facts),
@@ -133,6 +134,8 @@ pub struct Facts {
     pub fault: Option<Fault>,
     /// The names of the keys that objects are encrypted with.
     pub encryption_keys: Vec<String>,
+    /// The number of Secrets.
+    pub secrets: usize,
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
     pub kubernetes_id: Option<String>,
     /// The version of the masters' kubelets, for example `1.34.3`.
