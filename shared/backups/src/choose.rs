@@ -180,6 +180,10 @@ async fn other_encryption_keys(
     let Next::Take(_, newest) = all.newest() else {
         return Ok(None);
     };
+    // Without any Secret, it doesn't show which keys the API server has.
+    if newest.secrets == 0 && newest.encryption_keys.is_empty() {
+        return Ok(None);
+    }
     let mut names = chosen.encryption_keys.clone();
     names.retain(|name| !newest.encryption_keys.contains(name));
     Ok((!names.is_empty()).then_some(Warning::OtherEncryptionKeys(names)))

@@ -205,6 +205,7 @@ pub(crate) fn examine(file: File, info: VolumeInfo, at: Timestamp) -> Result<Ope
         kubernetes_version: objects.kubernetes_version.clone(),
         namespaces: contents.namespaces,
         pods: contents.pods,
+        secrets: contents.secrets,
         members: members.filter(|name| is_valid_name(name)).collect(),
         etcd_version: info.etcd_version.as_deref().and_then(version),
         size_bytes,

@@ -38,6 +38,8 @@ pub struct Contents {
     pub namespaces: usize,
     /// The number of pods in all namespaces.
     pub pods: usize,
+    /// The number of Secrets in all namespaces.
+    pub secrets: usize,
     /// The newest stamp in a Lease of the system, or else the newest time at which an object was created.
     pub written_at: Option<Timestamp>,
     /// Whether `written_at` is from a Lease.
@@ -112,6 +114,7 @@ impl Contents {
         let name = || key.name.to_owned();
         match (key.plural, key.namespace) {
             ("pods", _) => self.pods += 1,
+            ("secrets", _) => self.secrets += 1,
             ("namespaces", None) => {
                 self.namespaces += 1;
                 if key.name == "kube-system" {
