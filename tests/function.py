@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import tempfile
+import time
 import uuid
 from collections import deque
 from collections.abc import Callable
@@ -68,6 +69,7 @@ class Process:
         self.name, self._aws = name, aws
         # Each process has its own key, so that its calls can be recognized even after it was killed.
         self.access_key_id = access_key_id or f"AKIA{name.upper().replace('-', '')[:8]:A<8}{next(_numbers):08}"
+        self._last_awake: str | None = None
 
     def _start(self, line: list[Any], variables: dict[str, Any], stdin: Any, stdout: Any, stderr: Any) -> None:
         """A variable that is None is left out."""
@@ -83,10 +85,11 @@ class Process:
                 **variables,
             }
             environment = {name: value for name, value in variables.items() if value is not None}
-            self._process = subprocess.Popen(
-                line, env=environment, pass_fds=self._clock.files, stdin=stdin, stdout=stdout, stderr=stderr
-            )
+            self._process = self._spawn(line, environment, stdin=stdin, stdout=stdout, stderr=stderr)
             self._aws.functions[self.access_key_id] = self
+
+    def _spawn(self, line: list[Any], environment: dict[str, str], **streams: Any) -> Any:
+        return subprocess.Popen(line, env=environment, pass_fds=self._clock.files, **streams)
 
     def kill(self) -> None:
         """Ends the process at once. Its calls that AWS hasn't handled yet are ignored."""
@@ -111,9 +114,16 @@ class Process:
         return self._clock.waits_until() if self._sleeps() else None
 
     def _sleeps(self) -> bool:
-        """If no thread has run between two looks, all of them slept at the same time."""
-        before = _sleeping_threads(self._process.pid)
-        return before is not None and before == _sleeping_threads(self._process.pid)
+        """If no thread has run while we looked at each of them twice, all of them slept at the same time."""
+        id = self._process.pid
+        cpu_clock = ~id << 3 | 2  # as clock_getcpuclockid(3)
+        try:
+            before = time.clock_gettime_ns(cpu_clock)
+            threads = sorted(os.listdir(f"/proc/{id}/task"), key=lambda thread: thread != self._last_awake)
+            self._last_awake = next((thread for thread in threads * 2 if not _is_asleep(id, thread)), None)
+            return self._last_awake is None and time.clock_gettime_ns(cpu_clock) == before
+        except OSError:  # the process or a thread has just ended
+            return False
 
 
 class Function(Process):
@@ -240,15 +250,9 @@ def _one_certificate() -> IO[str]:
     return file
 
 
-def _sleeping_threads(process_id: int) -> list[bytes] | None:
-    """The status of each thread, which says how often it has run. None unless all of them sleep."""
-    tasks, statuses = f"/proc/{process_id}/task", []
+def _is_asleep(process_id: int, thread: str) -> bool:
+    file = os.open(f"/proc/{process_id}/task/{thread}/stat", os.O_RDONLY)
     try:
-        for task in os.listdir(tasks):
-            with open(f"{tasks}/{task}/status", "rb", buffering=0) as status:
-                statuses.append(status.read())
-            if b"State:\tS" not in statuses[-1]:
-                return None
-    except OSError:  # the process or a thread has just ended
-        return None
-    return statuses
+        return os.read(file, 64).rpartition(b") ")[2].startswith(b"S")
+    finally:
+        os.close(file)

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
+for _name in ("AWS_PROFILE", "AWS_DEFAULT_PROFILE"):  # boto3 would load the person's profile
+    os.environ.pop(_name, None)
 os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"  # 1,300 snapshots of AMIs would look like the account's own
 
 import boto3
@@ -164,6 +166,7 @@ class EmulatedAws:
         give_up_at = time.monotonic() + real_seconds
         with self.server.lock:
             self._settle()
+        pause = 0.0
         while True:
             with self.server.lock:
                 if self.server.failure:
@@ -173,13 +176,21 @@ class EmulatedAws:
                 has_moved = self._skip_wait()
             if time.monotonic() > give_up_at:
                 raise TimeoutError(f"the condition is still false after {real_seconds} seconds")
-            if not has_moved:
-                time.sleep(0.001)
+            # Looking costs time, too. The longer the functions have worked, the less it matters when we notice the end.
+            pause = 0.0 if has_moved else min(pause + 0.0007, 0.008)
+            if pause:
+                time.sleep(pause)
 
     def _skip_wait(self) -> bool:
         """Moves the clock to the next moment at which something happens, unless a function works."""
-        waits = [function.waits_until() for function in self.functions.values() if function.is_working()]
-        if None in waits or not self.server.is_idle():
+        waits = []
+        latest = self.calls and self.calls[-1].access_key_id  # most likely, it still works
+        for key in sorted(self.functions, key=lambda key: key != latest):
+            if self.functions[key].is_working():
+                waits.append(self.functions[key].waits_until())
+                if waits[-1] is None:
+                    return False
+        if not self.server.is_idle():
             return False
         next_moment = min([self.clock.next_event(), *waits])
         if next_moment == datetime.max:

@@ -92,7 +92,9 @@ class Page:
 
     def set(self, now: datetime) -> None:
         self._memory[:8] = struct.pack("q", (now - _EPOCH) // _MILLISECOND)
-        os.eventfd_write(self._moved, 1)
+        # Each call to AWS moves the time. That is no reason to wake all processes that wait for a later one.
+        if (self.waits_until() or now) <= now:
+            os.eventfd_write(self._moved, 1)
 
     def waits_until(self) -> datetime | None:
         """The time of the next timer for which the process waits. None if it doesn't wait for timers now."""

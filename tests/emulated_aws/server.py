@@ -49,6 +49,7 @@ class Server:
         self.failure: Exception | None = None
         self._selector = selectors.DefaultSelector()
         self._received: dict[socket.socket, bytearray] = {}
+        self._buffer = memoryview(bytearray(1 << 20))
         self._thread = threading.Thread(target=self._run, name="emulated AWS", daemon=True)
         self._thread.start()
 
@@ -88,7 +89,7 @@ class Server:
     def _read(self, connection: socket.socket, serve: Serve) -> None:
         received = self._received[connection]
         try:
-            data = connection.recv(1 << 20)
+            data = self._buffer[: connection.recv_into(self._buffer)]
         except OSError:
             data = b""
         if not data:
@@ -115,7 +116,7 @@ def _take_request(received: bytearray, connection: socket.socket) -> Request | N
     size = end + 4 + int(headers.get("content-length", 0))
     if len(received) < size:
         return None
-    body = bytes(received[end + 4 : size])
+    body = bytes(memoryview(received)[end + 4 : size])
     del received[:size]
     method, path, _ = first.split(" ")
     return Request(method, path, headers, body, connection)
