@@ -10,7 +10,13 @@ SHELL := bash
 CARGO_FLAGS := --locked --workspace --tests
 FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
-# pip doesn't compile the packages. If Python couldn't keep its byte code either, each test process would compile moto again.
+# A distribution's Python is built with optimizations, and needs a third less time than pyenv's.
+BASE_PYTHON = $(shell /usr/bin/python3 -c 'import ensurepip, tomllib; print("/usr/bin/python3")' 2>/dev/null || echo python3)
+PIP := $(PYTHON) -m pip --disable-pip-version-check
+# Installs packages in the environment $(1). uv is much faster than pip, but doesn't know pip's settings.
+install = if $(PIP) config list | grep -E 'index|proxy' >/dev/null; then $(PIP) --python $(1) install --quiet --no-compile $(2); \
+  else .venv/bin/uv pip install --quiet --no-cache --system-certs --python $(1) $(2); fi
+# The packages aren't compiled. If Python couldn't keep its byte code, each test process would compile moto again.
 unexport PYTHONDONTWRITEBYTECODE
 # SAM has its own virtual environment, because it needs other versions than the emulated AWS. It must not send
 # telemetry, and needs a Region.
@@ -19,17 +25,20 @@ SAM_ENVIRONMENT := SAM_CLI_TELEMETRY=0 AWS_DEFAULT_REGION=eu-west-2 PATH="$(CURD
 # These two compile the SDKs faster, unless you have a wrapper of your own, such as sccache.
 CONFIGURED_WRAPPER := $(shell grep -sE '^ *(build\.)?rustc-wrapper' "$${CARGO_HOME:-$$HOME/.cargo}"/config{,.toml})
 ifeq ($(origin RUSTC_WRAPPER)$(CARGO_BUILD_RUSTC_WRAPPER)$(CONFIGURED_WRAPPER),undefined)
-demo test: export RUSTC_WRAPPER := $(CURDIR)/.cargo/rustc-wrapper
+demo playground picture test: export RUSTC_WRAPPER := $(CURDIR)/.cargo/rustc-wrapper
 endif
 
 .PHONY: help
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-.PHONY: demo
-demo: ## Lose a cluster's etcd and restore it, on an emulated AWS; no account needed
+.PHONY: demo playground picture
+demo: ## Lose a cluster's etcd and a namespace, and get both back, on an emulated AWS; no account needed
+playground: ## Do the same by hand, in a shell
+picture: ## Draw the README's picture, docs/restore.svg, from the output of a restore
+demo playground picture:
 	@cargo build --locked --workspace --bins & nice $(MAKE) --silent .venv/installed; wait $$!
-	@$(PYTHON) tests/demo.py
+	@$(PYTHON) tests/$@.py
 
 .PHONY: test
 test: ## Run all tests
@@ -58,10 +67,10 @@ reference: ## Write the help of the command to docs/reference.md
 	mv target/reference.md docs/reference.md
 
 .PHONY: package
-package: .venv-sam/installed ## Build the archive of a release, dist/etcd-backup.tar.gz
+package: .venv-sam/installed ## Build the stack's archive and the command for Linux on x86-64, in dist/
 	@# These are large, and nothing else needs them.
-	.venv-sam/bin/python -m pip install --quiet --disable-pip-version-check cargo-lambda==1.9.2 ziglang==0.17.1
-	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip $(FUNCTIONS:%=--bin %)
+	@$(call install,.venv-sam,cargo-lambda==1.9.2 ziglang==0.17.1)
+	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip $(FUNCTIONS:%=--bin %) --bin etcd-backup
 	$(SAM_ENVIRONMENT) python deployment/package.py
 
 .PHONY: clean
@@ -72,8 +81,12 @@ clean: ## Delete everything that was built or installed
 .venv/installed: tests/requirements.txt
 .venv-sam/installed: tests/template_requirements.txt
 
+.venv/bin/uv:
+	@$(BASE_PYTHON) -m venv --clear .venv
+	@$(PIP) install --quiet uv==0.13.15
+
 # The file `installed` is created last, so that an interrupted installation is repeated.
-%/installed:
-	@python3 -m venv $*
-	@$*/bin/python -m pip install --quiet --no-compile --disable-pip-version-check --requirement $<
+%/installed: | .venv/bin/uv
+	@test -d $* || $(PYTHON) -m venv --without-pip $*
+	@$(call install,$*,--requirement $<)
 	@touch $@

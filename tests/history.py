@@ -57,6 +57,6 @@ def image(name: str) -> Path:
 def files() -> Path:
     def unpack(directory: Path) -> None:
         with zstandard.open(FIXTURES / "history/shop.tar.zst") as file, tarfile.open(fileobj=file, mode="r|") as archive:
-            archive.extractall(directory, filter="data")
+            archive.extractall(directory)
 
     return _make("history", unpack)

@@ -30,6 +30,8 @@ _CLUSTER_ROLE = re.compile(
     rb"\n./registry/clusterroles/[\w:.-]+(?P<revisions>(?:[\x10\x18\x20][\x80-\xff]*[\0-\x7f]){3})\*(?P<size>[\x80-\xff][\0-\x7f])",
     re.DOTALL,
 )
+# Python only has these filters since 3.11.4, and warns without one since 3.12.
+tarfile.TarFile.extraction_filter = staticmethod(getattr(tarfile, "data_filter", lambda member, path: member))
 
 
 def put_on(aws: Any, cluster: Any, images: dict[str, Path | None]) -> None:
@@ -76,7 +78,7 @@ def _state(token: str, members: list[str]) -> bytes:
 def _etcd_data() -> Path:
     def unpack(directory: Path) -> None:
         with zstandard.open(FIXTURES / "etcd-data/clusters.tar.zst") as file, tarfile.open(fileobj=file, mode="r|") as archive:
-            archive.extractall(directory, filter="data")
+            archive.extractall(directory)
 
     return _make("etcd-data", unpack)
 
@@ -107,7 +109,7 @@ def damaged_volume(name: str) -> Path:
         archive = FIXTURES / "damaged-volumes/volumes.tar.zst"
         with zstandard.open(archive) as file, tarfile.open(fileobj=file, mode="r|") as images:
             image = next(image for image in images if image.name == f"{name}.img")
-            images.extract(image, directory, filter="data")
+            images.extract(image, directory)
 
     return _make(f"damaged-volumes-{name}", unpack) / f"{name}.img"
 
