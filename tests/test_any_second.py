@@ -148,3 +148,12 @@ def test_without_room_for_the_log_the_backup_before_is_used(aws):
     assert (answer["backup"]["id"], answer["backup"]["kind"]) == (cluster.base, "snapshot")
     assert "disk for temporary files is full" in answer["warnings"][-1]
     assert False not in [backup["good"] for backup in ask(aws, cluster, "list")["backups"]]
+
+
+def test_a_warning_says_if_the_log_ends_long_before_the_time(aws):
+    """The member was cut off, and its snapshot is from an hour later."""
+    cluster = shop(aws, with_later=False)
+    aws.advance(hours=1)
+    snapshot_of(aws, cluster, image("later"), aws.now)
+    [warning] = plan(aws, cluster, at=utc(aws.now - timedelta(minutes=30)))["warnings"]
+    assert "This is the state of 2026-12-25T21:44:5" in warning

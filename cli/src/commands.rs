@@ -235,8 +235,10 @@ fn markdown(cli: &clap::Command) -> String {
             let value = value
                 .map(|names| format!(" {}", names[0]))
                 .unwrap_or_default();
+            let short = option.get_short().map(|letter| format!("`-{letter}`, "));
+            let short = short.unwrap_or_default();
             Some(format!(
-                "\n| | `--{}{value}` | {} |",
+                "\n| | {short}`--{}{value}` | {} |",
                 option.get_long()?,
                 option.get_help()?
             ))

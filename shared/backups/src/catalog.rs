@@ -67,7 +67,7 @@ impl<'a> Catalog<'a> {
         let has_volumes = etcd.volumes.keys().any(MemberKey::is_main);
         let mut backups = Backups {
             known: known?,
-            restored_at: etcd.restored_at(),
+            volumes_restored_at: etcd.restored_at(),
             ..Backups::default()
         };
         backups.add(Backup::of_cluster(&etcd, &state_store.folders));

@@ -9,11 +9,14 @@ use etcd_backup_core::problem::{NoBackup, Problem, SetAside};
 use etcd_backup_core::tags::{CLUSTER, RESTORE, cluster_of};
 use etcd_backup_core::text::Limited;
 use etcd_backup_core::warning::{Doubtful, NoReplay, Warning};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::Catalog;
 use crate::read::Opened;
 use crate::replay::{Replay, logs_after};
+
+/// Without stamps in Leases, a replay lacks the last 35 seconds. If it lacks more than this, that is a warning.
+const LACKING_MAX: SignedDuration = SignedDuration::from_mins(1);
 
 /// The backup to use.
 #[derive(Debug)]
@@ -77,11 +80,15 @@ async fn replayed(
     let logs = logs_after(catalog, at);
     let why = match Replay::find(catalog, (&base.backup, &base.opened), logs, at).await? {
         Ok(replay) => {
-            let revision = replay.clock.revision_at(at);
-            let Some(revision) = revision.filter(|revision| *revision > base.opened.facts.revision)
-            else {
+            let first = base.opened.facts.revision;
+            let revision = replay.clock.revision_at(at).unwrap_or(first);
+            let reached = replay.clock.time_of(revision);
+            if reached + LACKING_MAX < at && !replay.history.changes().is_empty() {
+                base.warnings.push(Warning::ReplayEndsEarly(reached));
+            }
+            if revision == first {
                 return Ok(base);
-            };
+            }
             let (backup, log) = (replay.backup_at(revision), replay.log.id.clone());
             match replay.open(revision).await {
                 Ok(opened) => {

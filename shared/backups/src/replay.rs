@@ -18,8 +18,8 @@ use crate::catalog::Catalog;
 use crate::read::{OpenError, Opened, examine, in_thread};
 use crate::snapshot_volume::SnapshotVolume;
 
-/// At most this many snapshots are tried. That is two for each of three members.
-const ATTEMPTS_MAX: usize = 6;
+/// After this many failures, no more snapshots are tried. That is two for each of three members.
+const FAILURES_MAX: usize = 6;
 /// If the changes in a log end this long before the wanted time, its member may have been cut off.
 const SILENCE_MAX: SignedDuration = SignedDuration::from_secs(10);
 
@@ -55,35 +55,35 @@ impl Replay {
         if let Some(why) = lack_of_logs(catalog, &logs) {
             return Ok(Err(why));
         }
-        let (mut best, mut failures, mut tried) = (None::<Self>, Vec::new(), BTreeSet::new());
+        let (mut best, mut failures) = (None::<Self>, Vec::new());
+        // The later snapshots of these volumes would have the same result.
+        let mut exhausted = BTreeSet::new();
         for log in logs {
-            if log.is_pending || tried.contains(&log.source) || failures.len() == ATTEMPTS_MAX {
+            if log.is_pending || exhausted.contains(&log.source) || failures.len() == FAILURES_MAX {
                 continue;
             }
-            match Self::read(catalog, base, opened, log).await {
+            let result = Self::read(catalog, base, opened, log).await;
+            if !matches!(result, Err(OpenError::Data(ReadError::Damaged(_)))) {
+                exhausted.insert(&log.source);
+            }
+            match result {
                 Ok(replay) if replay.ends_at() + SILENCE_MAX >= until.min(log.at) => {
                     return Ok(Ok(replay));
                 }
-                Ok(replay) => {
-                    best = best
-                        .into_iter()
-                        .chain([replay])
-                        .rev()
-                        .max_by_key(|one| *one.history.revisions().end())
-                }
+                Ok(replay)
+                    if best
+                        .as_ref()
+                        .is_some_and(|best| best.last() >= replay.last()) => {}
+                Ok(replay) => best = Some(replay),
                 Err(OpenError::Aws(error)) if error.is_transient => return Err(error),
                 Err(OpenError::Aws(error)) => failures.push((log.id.clone(), error.to_string())),
-                // The member's next snapshot may be good.
-                Err(OpenError::Data(ReadError::Damaged(reason))) => {
-                    failures.push((log.id.clone(), shown(&reason)));
-                    continue;
-                }
                 Err(OpenError::Data(error)) => {
                     failures.push((log.id.clone(), shown(&error.to_string())))
                 }
             }
-            tried.insert(&log.source);
         }
+        // A log without any change must not hide why those of the other members have failed.
+        let best = best.filter(|best| failures.is_empty() || !best.history.changes().is_empty());
         Ok(best.ok_or(NoReplay::Failed(failures.into_iter().collect())))
     }
 
@@ -122,7 +122,12 @@ impl Replay {
 
     /// The time of the last change that left a stamp.
     fn ends_at(&self) -> Timestamp {
-        self.clock.time_of(*self.history.revisions().end())
+        self.clock.time_of(self.last())
+    }
+
+    /// The revision of the snapshot.
+    fn last(&self) -> u64 {
+        *self.history.revisions().end()
     }
 
     /// The state at one of the revisions, as a backup. It has the id of its base.

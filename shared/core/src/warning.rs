@@ -28,6 +28,7 @@ pub enum Warning {
     OlderUnreadable(Unusable),
     Faulty(Fault),
     NoReplay(Timestamp, NoReplay),
+    ReplayEndsEarly(Timestamp),
     FromFuture(Limited<BackupId, 3>),
     OtherEncryptionKeys(Vec<String>),
     BeforeUpgrade {
@@ -157,6 +158,10 @@ impl Warning {
             Self::NoReplay(at, why) => format!(
                 "The backup of {at} is used, which is the newest one before that time. {}",
                 why.text(cluster, commands)
+            ),
+            Self::ReplayEndsEarly(at) => format!(
+                "This is the state of {at}, because etcd's log has no later change that is proven to be from before the time \
+                 that you named. etcd may have been down, its member cut off, or the times in its objects may be encrypted."
             ),
             Self::Faulty(fault) => format!(
                 "The backup is faulty, because {fault}. The API server may fail to list objects after the restore. To choose \

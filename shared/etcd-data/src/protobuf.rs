@@ -1,9 +1,5 @@
 //! Reads protobuf messages without a schema.
 //!
-//! A path is a list of field numbers in nested messages. If a field is repeated, the path leads to all of its messages.
-//!
-//! A function returns [`Malformed`] if a message on the path can't be decoded, or if a field has another type.
-//!
 //! Source: protobuf.dev, "Encoding".
 
 use thiserror::Error;
@@ -101,30 +97,6 @@ fn read_varint(rest: &mut &[u8]) -> Result<u64, Malformed> {
         }
     }
     Err(Malformed)
-}
-
-/// The values of all fields at a path.
-pub fn values<'a>(message: &'a [u8], path: &[u64]) -> Result<Vec<Value<'a>>, Malformed> {
-    let Some((&number, below)) = path.split_first() else {
-        return Ok(vec![Value::Bytes(message)]);
-    };
-    let mut found = Vec::new();
-    for field in Fields(message) {
-        match field? {
-            (next, _) if next != number => {}
-            (_, value) if below.is_empty() => found.push(value),
-            (_, value) => found.extend(values(value.bytes()?, below)?),
-        }
-    }
-    Ok(found)
-}
-
-/// The last text at a path. Returns an empty text if there is none, as protobuf does.
-pub fn text<'a>(message: &'a [u8], path: &[u64]) -> Result<&'a str, Malformed> {
-    match values(message, path)?.last() {
-        Some(value) => str::from_utf8(value.bytes()?).map_err(|_| Malformed),
-        None => Ok(""),
-    }
 }
 
 #[cfg(test)]

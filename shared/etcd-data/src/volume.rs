@@ -7,10 +7,12 @@
 
 use std::io::Write;
 
+use prost::Message;
+
 use crate::ReadError;
 use crate::ext4::{Ext4, Inode, Kind};
 use crate::log::member_id;
-use crate::protobuf::text;
+use crate::messages::EtcdState;
 
 pub use crate::ext4::ReadVolume;
 
@@ -107,11 +109,13 @@ impl State {
         if let Some(file) = ext4.find("/state")?.filter(is_possible) {
             ext4.copy(&file, &mut message)?;
         }
-        let [token, version] = [&[2, 5][..], &[3]].map(|path| text(&message, path).unwrap_or(""));
-        let is_complete = !token.is_empty() && !token.contains('/') && !version.is_empty();
-        Ok(is_complete.then(|| Self {
-            cluster_token: token.to_owned(),
-            etcd_version: version.to_owned(),
+        let state = EtcdState::decode(&*message).unwrap_or_default();
+        let (cluster_token, etcd_version) = (state.cluster.cluster_token, state.etcd_version);
+        let is_complete =
+            !cluster_token.is_empty() && !cluster_token.contains('/') && !etcd_version.is_empty();
+        Ok(is_complete.then_some(Self {
+            cluster_token,
+            etcd_version,
         }))
     }
 }

@@ -16,56 +16,59 @@ use crate::stamps::{Stamps, is_system_lease};
 /// After this time, the API server gives up a write.
 const WRITE_SECONDS_MAX: i64 = 34;
 
-/// The times of the revisions in a history. Each list has seconds since 1970 with a revision, and both are ascending.
+/// The times of the revisions in a history. In both lists, the times and the revisions are ascending.
 #[derive(Debug)]
 pub struct Clock {
-    /// By each time, the revision had certainly been reached.
-    proofs: Vec<(i64, u64)>,
+    /// By each time, the revision had certainly been reached. The last one has the last revision.
+    proofs: Vec<Point>,
     /// At about each time, the revision was made.
-    estimates: Vec<(i64, u64)>,
+    estimates: Vec<Point>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Point {
+    /// Seconds since 1970.
+    second: i64,
+    revision: u64,
+}
+
+fn point(second: i64, revision: u64) -> Point {
+    Point { second, revision }
 }
 
 impl Clock {
     /// Reads the stamps of all changes between backups that were taken at these times.
     pub fn of(history: &History, base_at: Timestamp, log_at: Timestamp) -> Result<Self, ReadError> {
-        let (mut now, end) = (base_at.as_second(), log_at.as_second());
-        let first = (now, *history.revisions().start());
-        let (mut proofs, mut estimates) = (vec![first], vec![first]);
+        let first = point(base_at.as_second(), *history.revisions().start());
+        // Times are rounded down, so a second later the snapshot had been taken.
+        let last = point(log_at.as_second() + 1, *history.revisions().end());
+        let (mut proofs, mut estimates) = (vec![first, last], vec![first]);
+        // A stamp that is too early would let later changes in. Clients and masters with wrong clocks leave those.
+        let mut credible = first.second..=last.second;
         let mut stamps = Stamper {
             history,
             changed: HashMap::new(),
         };
-        for change in history
-            .changes()
-            .iter()
-            .filter(|change| !change.is_deletion())
-        {
+        for change in history.changes().iter().filter(|one| !one.is_deletion()) {
             let (stamp, deletion) = stamps.of(change)?;
-            estimates.extend(stamp.max(deletion).map(|at| (at, change.revision)));
-            // A stamp that is too early would let later changes in. Clients and masters with wrong clocks leave those.
-            let Some(stamp) = stamp.filter(|stamp| *stamp >= now) else {
+            estimates.extend(
+                stamp
+                    .max(deletion)
+                    .map(|second| point(second, change.revision)),
+            );
+            let Some(stamp) = stamp.filter(|stamp| credible.contains(stamp)) else {
                 continue;
             };
             let previous = history.previous(change);
             // Users can't set these stamps, so they can't move the time ahead.
             if previous.is_none() || is_system_lease(&change.key) {
-                now = stamp;
+                credible = stamp..=last.second;
             }
-            // Stamps are rounded down.
-            proofs.extend(previous.map(|previous| (stamp + 1, previous.revision)));
-            proofs.push((stamp + 1 + WRITE_SECONDS_MAX, change.revision));
+            proofs.extend(previous.map(|previous| point(stamp + 1, previous.revision)));
+            proofs.push(point(stamp + 1 + WRITE_SECONDS_MAX, change.revision));
         }
-        proofs.push((end + 1, *history.revisions().end()));
-        proofs.sort_unstable();
-        proofs.dedup_by(|(_, later), (_, earlier)| later <= earlier);
-
-        let mut latest = first.0;
-        for (at, revision) in &mut estimates[1..] {
-            let proven_at = proofs[proofs.partition_point(|(_, reached)| reached < revision)].0;
-            latest = latest.max((*at).min(proven_at - 1).min(end - 1));
-            *at = latest;
-        }
-        estimates.dedup_by_key(|(at, _)| *at);
+        let proofs = strongest(proofs);
+        let estimates = before_proofs(estimates, &proofs, log_at.as_second());
         Ok(Self { proofs, estimates })
     }
 
@@ -73,17 +76,47 @@ impl Clock {
     pub fn revision_at(&self, time: Timestamp) -> Option<u64> {
         let passed = self
             .proofs
-            .partition_point(|(at, _)| *at <= time.as_second());
-        self.proofs[..passed].last().map(|(_, revision)| *revision)
+            .partition_point(|proof| proof.second <= time.as_second());
+        self.proofs[..passed].last().map(|proof| proof.revision)
     }
 
     /// When a revision was made, at most some seconds too early. The state at that time doesn't have the revision yet.
     pub fn time_of(&self, revision: u64) -> Timestamp {
         let made = self
             .estimates
-            .partition_point(|(_, first)| *first <= revision);
-        Timestamp::from_second(self.estimates[made.saturating_sub(1)].0).unwrap_or_default()
+            .partition_point(|estimate| estimate.revision <= revision);
+        Timestamp::from_second(self.estimates[made.saturating_sub(1)].second).unwrap_or_default()
     }
+}
+
+/// Sorts proofs by time, and keeps those that prove more than all earlier ones.
+fn strongest(mut proofs: Vec<Point>) -> Vec<Point> {
+    proofs.sort_unstable();
+    let mut kept: Vec<Point> = Vec::new();
+    for proof in proofs {
+        if kept
+            .last()
+            .is_none_or(|last| proof.revision > last.revision)
+        {
+            kept.push(proof);
+        }
+    }
+    kept
+}
+
+/// Moves each estimate before the proof of its revision and before `end`, and keeps those that move the time ahead.
+///
+/// The first one is the base, and stays as it is.
+fn before_proofs(estimates: Vec<Point>, proofs: &[Point], end: i64) -> Vec<Point> {
+    let mut kept = vec![estimates[0]];
+    for &Point { second, revision } in &estimates[1..] {
+        let proof = proofs.get(proofs.partition_point(|proof| proof.revision < revision));
+        let second = second.min(proof.map_or(end, |proof| proof.second.min(end)) - 1);
+        if kept.last().is_some_and(|last| second > last.second) {
+            kept.push(point(second, revision));
+        }
+    }
+    kept
 }
 
 /// Finds the stamps that changes have left.

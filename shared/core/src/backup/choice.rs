@@ -13,10 +13,6 @@ pub const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
 const SOUND_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// Snapshots of different volumes within this time are from the same run.
 pub const TAKEN_TOGETHER: SignedDuration = SignedDuration::from_mins(30);
-/// After this many bad backups of one source, its older ones aren't read. kops makes 96 a day.
-const FAILURES_MAX: usize = 200;
-/// The same if they were taken before the time of another candidate's data.
-const FAILURES_MAX_IF_OLDER: usize = 3;
 
 /// A good backup that may have the newest data.
 type Candidate<'a> = (&'a Backup, &'a Facts);
@@ -29,7 +25,7 @@ pub struct Backups {
     /// Those that somebody has read.
     pub known: BTreeMap<BackupId, Verdict>,
     /// When the members' volumes were created, if they were created from snapshots.
-    pub restored_at: Option<Timestamp>,
+    pub volumes_restored_at: Option<Timestamp>,
 }
 
 /// What to do next to choose a backup.
@@ -91,19 +87,12 @@ impl Backups {
             Ok(candidates) => candidates,
             Err(unread) => return Next::Read(unread),
         };
-        let Some(mut winner) = with_newest_data(&candidates) else {
+        let Some((backup, facts)) = with_newest_data(&candidates) else {
             return Next::Nothing;
         };
-        if winner.1.fault.is_some() {
-            // The clock of any one member may be wrong, so the times don't choose among the sound ones.
-            let time = |copies: &[Candidate]| copies.iter().map(|(_, facts)| facts.data_at).max();
-            let mut sound = candidates.clone();
-            sound.retain(|(_, facts)| facts.fault.is_none());
-            if time(&sound).map(|at| at + SOUND_WITHIN) >= time(&candidates) {
-                winner = with_newest_data(&sound).unwrap_or(winner);
-            }
-        }
-        Next::Take(winner.0, winner.1)
+        let sound = facts.fault.and_then(|_| recent_sound_copy(&candidates));
+        let (backup, facts) = sound.unwrap_or((backup, facts));
+        Next::Take(backup, facts)
     }
 
     /// The newest good snapshot of each member, and the newest good backup of kops. The error is the next one to read.
@@ -114,22 +103,10 @@ impl Backups {
         let mut candidates: Vec<Candidate> = Vec::new();
         for backup in &self.all {
             let failures = failures.entry(&backup.source).or_default();
-            let makes_needless = |&(later, facts): &Candidate| {
-                let is_next_of_source = later.source == backup.source
-                    && (facts.fault.is_none() || later.at > backup.at + SOUND_WITHIN);
-                let is_on_next_volume = later.member.is_some()
-                    && later.member == backup.member
-                    && first_at[&later.source] > backup.at + TAKEN_TOGETHER;
-                // A restore discards what was before it.
-                let mut restores = self.restored_at.into_iter().chain(facts.restored_at());
-                let is_after_restore = restores.any(|at| backup.at < at && at <= later.at);
-                let has_newer_data = facts.has_leases && facts.data_at >= backup.at;
-                is_next_of_source
-                    || is_on_next_volume
-                    || is_after_restore
-                    || has_newer_data && *failures >= FAILURES_MAX_IF_OLDER
-            };
-            if *failures >= FAILURES_MAX || candidates.iter().any(makes_needless) {
+            let replaces_it =
+                |&later: &Candidate| self.replaces(later, first_at[&later.0.source], backup);
+            if *failures >= failures_max(backup, &candidates) || candidates.iter().any(replaces_it)
+            {
                 continue;
             }
             match self.known.get(&backup.id) {
@@ -140,6 +117,21 @@ impl Backups {
             }
         }
         Ok(candidates)
+    }
+
+    /// Whether a candidate takes the place of an older backup. `first_at` is the time of the first backup of its source.
+    fn replaces(&self, (later, facts): Candidate, first_at: Timestamp, older: &Backup) -> bool {
+        let is_next_of_source = later.source == older.source
+            && (facts.fault.is_none() || later.at > older.at + SOUND_WITHIN);
+        let is_on_next_volume = later.member.is_some()
+            && later.member == older.member
+            && first_at > older.at + TAKEN_TOGETHER;
+        let mut restores = self
+            .volumes_restored_at
+            .into_iter()
+            .chain(facts.restored_at());
+        let is_after_restore = restores.any(|at| older.at < at && at <= later.at);
+        is_next_of_source || is_on_next_volume || is_after_restore
     }
 
     /// A candidate of the last days that belongs to another Kubernetes cluster than this one, so that one of them is wrong.
@@ -232,6 +224,26 @@ impl Backups {
         });
         Unusable(unusable.collect())
     }
+}
+
+/// After this many bad backups of its source, a backup isn't read. kops makes 96 a day, and each may take minutes.
+fn failures_max(backup: &Backup, candidates: &[Candidate]) -> usize {
+    let has_newer_data = |(_, facts): &Candidate| facts.has_leases && facts.data_at >= backup.at;
+    if candidates.iter().any(has_newer_data) {
+        3
+    } else {
+        200
+    }
+}
+
+/// The best sound candidate, unless all of them are much older than a faulty one.
+fn recent_sound_copy<'a>(candidates: &[Candidate<'a>]) -> Option<Candidate<'a>> {
+    let mut sound = candidates.to_vec();
+    sound.retain(|(_, facts)| facts.fault.is_none());
+    // The clock of any one member may be wrong, so the times don't choose among the sound ones.
+    let time = |copies: &[Candidate]| copies.iter().map(|(_, facts)| facts.data_at).max();
+    let is_recent = time(&sound)? + SOUND_WITHIN >= time(candidates)?;
+    with_newest_data(&sound).filter(|_| is_recent)
 }
 
 /// Within one etcd, the highest revision wins, and no clock is asked. Between these winners, the later data wins.
@@ -369,7 +381,7 @@ mod tests {
     fn a_restore_discards_what_was_before_it() {
         let mut copied = backups("a -A");
         assert_eq!(next(&copied), "take 1-1");
-        copied.restored_at = Some(NOW - 1.hour());
+        copied.volumes_restored_at = Some(NOW - 1.hour());
         assert_eq!(next(&copied), "take 0-0");
         copied
             .known
