@@ -11,6 +11,7 @@ import pytest
 
 from bash import blocks, run_bash
 from function import ROOT
+from history import shop, step
 from images import kubernetes_objects, put_on
 from restore_helpers import changes, resources
 
@@ -84,10 +85,21 @@ def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, 
 
 def test_the_readme_shows_what_get_prints_for_a_file(aws, monkeypatch):
     monkeypatch.chdir(ROOT)
-    [session] = blocks("README.md", "Look into a backup", "console")
+    [session] = blocks("README.md", "Undo a mistake", "console")
     for example in session.split("$ etcd-backup ")[1:]:
         line, _, shown = example.partition("\n")
         assert re.fullmatch(".*".join(map(re.escape, shown.split("…\n"))), aws.command(*line.split()).stdout, re.DOTALL)
+
+
+def test_the_readme_shows_how_to_undo_a_mistake(aws):
+    shop(aws, with_later=False)
+    began, _ = step("delete the namespace blog")
+    # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
+    aws.after_each_call.append(lambda _: [setattr(snapshot, "live_until", None) for snapshot in aws.ec2.snapshots.values()])
+    [commands] = blocks("README.md", "Undo a mistake")
+    commands = commands.replace("-n shop", "-n blog").replace("14:02:13", f"{began:%T} --dry-run")
+    printed = run_bash(aws, f"set -e -o pipefail; kubectl() {{ cat; }}\n{commands}")
+    assert re.search("deleted +Namespace blog.*name: fresh.*replayed from", printed, re.DOTALL)
 
 
 def test_the_first_steps_work_right_after_the_deployment(aws, cluster, shell):
