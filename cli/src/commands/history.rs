@@ -41,6 +41,9 @@ pub struct Arguments {
     details: Details,
 }
 
+/// Whoever has waited for `backup` needs no advice to run it.
+const JUST_TAKEN: SignedDuration = SignedDuration::from_mins(5);
+
 /// A change with its origin and its patch.
 type Found = (Change, (Origin, Option<String>));
 
@@ -107,7 +110,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
     for gap in &walk.gaps {
         explain(gap, &arguments.which, &catalog, &commands, ui);
     }
-    if newest.is_some() && catalog.has_volumes {
+    if newest.is_some_and(|at| at + JUST_TAKEN < now) && catalog.has_volumes {
         let backup = commands.send(&Event::new(Action::Backup, cluster));
         ui.note(&format!("This ends with the newest completed snapshot. To see later changes, first run:\n{backup}"));
     }

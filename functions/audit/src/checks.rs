@@ -236,7 +236,7 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
     }
     let (check, next_step) = (
         cluster.check.as_ref()?,
-        format!("Solve this, and check it again:\n{plan}"),
+        format!("Solve the problem above, and check again:\n{plan}"),
     );
     let event = Event::new(Action::Plan, name);
     if let Some(warning) = cluster.unusable_key() {
@@ -352,7 +352,7 @@ fn drill_failed(context: &Context, cluster: &ClusterBackups) -> Option<Finding> 
         )
     };
     let next_step = format!(
-        "Solve this. Look at the policies of your organization, the KMS keys and the quotas. Then repeat the drill:\n{}",
+        "Look at the policies of your organization, the KMS keys and the quotas. Then repeat the drill:\n{}",
         context.command(Action::Drill, name)
     );
     Some(
@@ -370,7 +370,7 @@ fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Findin
     {
         let message = problem.text(&Event::new(Action::Plan, name), context.commands);
         let next_step = format!(
-            "Solve this before anybody replaces a master of {name}, and ask again:\n{}",
+            "Solve the problem above before anybody replaces a master of {name}, and ask again:\n{}",
             context.commands.audit(Some(name))
         );
         findings.push(Finding::new(Kind::StateStoreUnsafe, message, next_step).of_cluster(name));

@@ -32,8 +32,8 @@ pub struct SnapshotVolume {
     blocks: Vec<Block>,
     /// The contents of the blocks that were used last, by their position in `blocks`.
     kept: RefCell<LruCache<usize, Fetch>>,
-    /// The blocks that were read so far.
-    checksum: RefCell<BlocksChecksum>,
+    /// The blocks that were read so far, if somebody wants their checksum.
+    checksum: RefCell<Option<BlocksChecksum>>,
     caller: Weak<()>,
     /// The first error of a read.
     failure: OnceCell<AwsError>,
@@ -95,14 +95,24 @@ impl SnapshotVolume {
         }
     }
 
-    /// The checksum of all blocks. Fetches those that haven't been read yet.
-    pub fn checksum(&self) -> Result<String, ReadError> {
+    /// Does some work, and returns its result and the checksum of all blocks. Fetches those that the work hasn't read.
+    pub fn with_checksum<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, ReadError>,
+    ) -> Result<(T, String), ReadError> {
+        self.checksum.replace(Some(BlocksChecksum::default()));
+        let result = work()?;
         for Block { index, .. } in &self.blocks {
-            if !self.checksum.borrow().0.contains_key(index) {
+            let is_read = self
+                .checksum
+                .borrow()
+                .iter()
+                .any(|read| read.0.contains_key(index));
+            if !is_read {
                 self.read_at(index * BLOCK_BYTES, &mut [])?;
             }
         }
-        Ok(self.checksum.borrow().finish())
+        Ok((result, self.checksum.take().unwrap_or_default().finish()))
     }
 
     /// Starts to fetch one of `blocks`, and the next ones if reads are sequential.
@@ -151,7 +161,9 @@ impl ReadVolume for SnapshotVolume {
         let block = block.map_err(|error| {
             ReadError::Unreadable(self.failure.get_or_init(|| error).to_string())
         })?;
-        self.checksum.borrow_mut().add(index, &block);
+        if let Some(checksum) = self.checksum.borrow_mut().as_mut() {
+            checksum.add(index, &block);
+        }
         buffer.copy_from_slice(&block[(offset % BLOCK_BYTES) as usize..][..buffer.len()]);
         Ok(())
     }

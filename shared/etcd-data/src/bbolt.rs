@@ -129,6 +129,31 @@ impl Database {
         Ok(true)
     }
 
+    /// Passes the entries of a bucket's last page to `visit`, without reading the others.
+    pub(crate) fn for_each_in_last_page(
+        &self,
+        bucket: &str,
+        visit: &mut Visit,
+    ) -> Result<(), ReadError> {
+        let root = self
+            .buckets
+            .get(bucket.as_bytes())
+            .map(|(header, _)| le64(header, 0));
+        let Some(mut id @ 1..) = root else {
+            return self.for_each(bucket, visit).map(drop);
+        };
+        let mut is_read = vec![false; self.pages as usize];
+        loop {
+            let bytes = self.read_page(id, &mut is_read)?;
+            let page =
+                Page::parse(&bytes, id * self.page_bytes).map_err(|what| damaged(id, what))?;
+            match page.elements.last() {
+                Some(last) if page.is_branch => id = last.child,
+                _ => return page.elements.iter().try_for_each(visit),
+            }
+        }
+    }
+
     /// Visits the leaves of a tree from left to right.
     fn walk(&self, root: u64, visit: &mut Visit) -> Result<(), ReadError> {
         let mut is_read = vec![false; self.pages as usize];

@@ -156,10 +156,11 @@ impl Database {
                 }
                 Ok(())
             })?;
-        self.0.for_each("key", &mut |&Element { key, .. }| {
-            revision = revision.max(if key.len() < 8 { 0 } else { be64(key, 0) });
-            Ok(())
-        })?;
+        self.0
+            .for_each_in_last_page("key", &mut |&Element { key, .. }| {
+                revision = revision.max(if key.len() < 8 { 0 } else { be64(key, 0) });
+                Ok(())
+            })?;
         Ok(revision)
     }
 

@@ -21,6 +21,8 @@ use self::budget::{Budget, check_json};
 use self::protobuf::Envelope;
 use self::schema::SCHEMA;
 
+/// The first bytes of an object that is stored as protobuf.
+pub(crate) const PROTOBUF: &[u8] = b"k8s\0";
 /// This isn't valid base64, so the API server refuses a Secret that has it.
 const HIDDEN: &str = "(hidden)";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -60,7 +62,7 @@ enum Format<'a> {
 }
 
 fn format(stored: &[u8]) -> Result<Format<'_>, Unreadable> {
-    if let Some(envelope) = stored.strip_prefix(b"k8s\0") {
+    if let Some(envelope) = stored.strip_prefix(PROTOBUF) {
         Ok(Format::Protobuf(Envelope::open(envelope)?))
     } else if is_encrypted(stored) {
         Err(Unreadable::Encrypted)

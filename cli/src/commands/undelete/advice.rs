@@ -97,6 +97,7 @@ impl Advice<'_, '_> {
                 lines.push(format!("There is no {}.", shown(&asked.to_string())));
             }
         }
+        let of = &self.arguments.of;
         if let Some(backup) = &self.state.backup
             && self.offers().all(|offer| offer.kind == "Namespace")
         {
@@ -106,6 +107,12 @@ impl Advice<'_, '_> {
             ));
         } else if !self.deleted_at.is_empty() && !self.selection.has_names() {
             lines.push("To find objects that were deleted earlier, name them, or add --at.".into());
+        } else if self.deleted_at.is_empty()
+            && self.state.backup.is_some()
+            && of.at.is_none()
+            && of.backup.is_none()
+        {
+            lines.push("If they were deleted after the newest snapshot, take another one with the command backup, and try again. Then you also get their last changes.".into());
         }
         lines
     }
@@ -200,6 +207,11 @@ impl Advice<'_, '_> {
 
     /// These commands name no volume and no claim, because a PersistentVolume that is replaced loses its claim.
     fn overwritten(&self) -> Vec<String> {
+        let is_deleted =
+            |offer: &Offer<Position>| self.deleted_at.contains_key(&offer.position.revision);
+        if self.offers().all(is_deleted) {
+            return Vec::new();
+        }
         let offers = self
             .offers()
             .filter(|offer| !offer.kind.starts_with("PersistentVolume"));

@@ -216,10 +216,10 @@ pub async fn read_back(aws: &Aws, restore: &mut Restore, key: &MemberKey) -> Res
         new.snapshot.as_ref().expect("it is written"),
         |volume| {
             let mut database = Hasher::default();
-            copy_database(volume, &mut database)?;
+            let (_, blocks) = volume.with_checksum(|| copy_database(volume, &mut database))?;
             Ok(Checksums {
                 database: database.finish(),
-                blocks: volume.checksum()?,
+                blocks,
             })
         },
     );

@@ -45,7 +45,7 @@ impl Bucket {
 
 impl<W: Write + Seek> Writer<W> {
     pub(crate) fn new(file: W) -> Result<Self> {
-        let mut file = BufWriter::new(file);
+        let mut file = BufWriter::with_capacity(1 << 20, file);
         // The two meta pages are written last.
         file.seek(SeekFrom::Start(2 * PAGE_BYTES as u64))?;
         Ok(Self {

@@ -6,10 +6,11 @@
 //!
 //! Source: etcd, `server/etcdserver/apply`, `server/etcdserver/txn`, `server/lease/lessor.go`.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
+use std::io::{BufWriter, Write as _};
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use prost::Message;
@@ -30,7 +31,8 @@ type Key = Arc<[u8]>;
 /// etcd's state while the log is replayed.
 pub(super) struct Replay {
     history: History,
-    /// The size of the file with the log's values.
+    /// Appends to the file with the log's values. It must be flushed before one of them is read.
+    log_values: RefCell<BufWriter<File>>,
     log_values_bytes: u64,
     /// The index of the current version of each key.
     live: BTreeMap<Key, u32>,
@@ -49,6 +51,7 @@ impl Replay {
     /// Begins with the state of a database, which has this revision.
     pub(super) fn new(base: &Database, revision: u64, log_values: File) -> Result<Self, ReadError> {
         let mut replay = Self {
+            log_values: RefCell::new(BufWriter::with_capacity(1 << 20, log_values.try_clone()?)),
             history: History {
                 base: Database::open(base.file().try_clone()?)?,
                 log_values,
@@ -176,7 +179,10 @@ impl Replay {
                     .cmp(&condition.create_revision),
                 Target::ModRevision => version.revision.cast_signed().cmp(&condition.mod_revision),
                 Target::Value if version.is_deletion() => return Ok(false),
-                Target::Value => self.history.value(version)?.cmp(&condition.value),
+                Target::Value => {
+                    self.log_values.borrow_mut().flush()?;
+                    self.history.value(version)?.cmp(&condition.value)
+                }
                 Target::Lease => version.lease.cmp(&condition.lease),
             };
             let is_met = match condition.operator() {
@@ -227,7 +233,7 @@ impl Replay {
         version.number = version.number.saturating_add(1);
         if !put.ignore_value {
             let (offset, bytes) = (self.log_values_bytes, put.value.len());
-            self.history.log_values.write_all_at(&put.value, offset)?;
+            self.log_values.get_mut().write_all(&put.value)?;
             self.log_values_bytes += bytes as u64;
             version.value = Position {
                 revision,
@@ -308,6 +314,7 @@ impl Replay {
     ///
     /// Leases without keys aren't compared, because etcd 3.4 stores them without noting the index.
     pub(super) fn finish(self, later: &Database, revision: u64) -> Result<History, ReadError> {
+        self.log_values.borrow_mut().flush()?;
         let (mut is_same, mut keys) = (*self.history.revisions.end() == revision, 0);
         later.for_each_live(&|_| true, &mut |entry| {
             let ours = self
