@@ -45,7 +45,8 @@ test: ## Run all tests
 	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
 	cargo build $(CARGO_FLAGS) --bins & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
 	cargo test $(CARGO_FLAGS) --quiet
-	$(PYTHON) -m pytest -q -n auto --maxprocesses 8 tests
+	@# One more process than cores, because tests also wait for real servers.
+	$(PYTHON) -m pytest -q -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal tests
 
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part

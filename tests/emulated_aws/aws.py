@@ -82,6 +82,9 @@ class EmulatedAws:
 
     def reset(self) -> None:
         """Deletes everything and resets the clock. No function may be running."""
+        # moto's reset would set these up anew, which is slow, before it drops them.
+        ec2_backends.clear()
+        autoscaling_backends.clear()
         BackendDict.reset()
         reset_model_data()
         self.clock.reset()

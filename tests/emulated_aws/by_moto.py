@@ -1,6 +1,8 @@
 """Passes calls on to moto, without moto's own web server."""
 
 import io
+import json
+import secrets
 from functools import cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -9,7 +11,7 @@ import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
 from moto.core import responses
 from moto.core.request import Request
-from moto.dynamodb.responses import DynamoHandler
+from moto.dynamodb.responses import DynamoHandler, DynamoResult
 from moto.ec2.responses import EC2Response
 from moto.iam.responses import IamResponse
 from moto.kms.responses import KmsResponse
@@ -31,8 +33,20 @@ _RESPONSES = {
 }
 # moto would inspect all methods of a service for each call.
 responses.method_names_from_class = cache(responses.method_names_from_class)
+# moto would draw each letter by itself.
+responses.gen_amzn_requestid_long = lambda headers: secrets.token_hex(26)
 # Names in S3 may have control codes, which moto's XML writer would refuse.
 xmltodict._validate_text = lambda value, kind: value
+
+
+def _dynamodb_answer(result: DynamoResult, context: responses.ActionContext) -> tuple[int, dict[str, str], str]:
+    """Items already have the form of the answer. moto would look for each type of each attribute under many names."""
+    if context.operation_model.name not in ("GetItem", "Scan"):
+        return responses.ActionResult.execute_result(result, context)
+    return 200, {"Content-Type": "application/x-amz-json-1.0"}, json.dumps(result.result)
+
+
+DynamoResult.execute_result = _dynamodb_answer
 
 
 def answer_by_moto(call: Call) -> Answer:

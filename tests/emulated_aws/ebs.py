@@ -53,18 +53,31 @@ def get_block(aws: "EmulatedAws", call: Call) -> Answer:
     index = int(call.parameters["BlockIndex"])
     if call.parameters.get("BlockToken") != _token(snapshot, index):
         raise AwsError("ValidationException", "The block token is invalid.")
-    with open(snapshot.image, "rb") as image:
-        data = os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES).ljust(BLOCK_BYTES, b"\0")
-    data = renewed(data, getattr(snapshot, "live_until", None))
+    data, checksum, has_leases = _block(snapshot.image, index, os.stat(snapshot.image).st_mtime_ns)
+    if has_leases:
+        data = renewed(data, getattr(snapshot, "live_until", None))
+        checksum = _checksum(data)
     headers = {
         "Content-Type": "application/octet-stream",
         "x-amz-Data-Length": str(len(data)),
-        "x-amz-Checksum": base64.b64encode(hashlib.sha256(data).digest()).decode(),
+        "x-amz-Checksum": checksum,
         "x-amz-Checksum-Algorithm": "SHA256",
     }
     if aws.damaged_blocks:
         data = aws.damaged_blocks.pop(0)(data)
     return Answer(200, headers, data)
+
+
+@lru_cache(maxsize=128)
+def _block(path: str, index: int, _changed_ns: int) -> tuple[bytes, str, bool]:
+    """The data in an image, its checksum, and whether it has Leases."""
+    with open(path, "rb") as image:
+        data = os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES).ljust(BLOCK_BYTES, b"\0")
+    return data, _checksum(data), bool(_RENEWED.search(data))
+
+
+def _checksum(data: bytes) -> str:
+    return base64.b64encode(hashlib.sha256(data).digest()).decode()
 
 
 def renewed(data: bytes, at: datetime | None) -> bytes:
@@ -134,7 +147,7 @@ def put_block(aws: "EmulatedAws", call: Call) -> Answer:
     is_whole = len(data) == BLOCK_BYTES and headers["x-amz-data-length"] == str(BLOCK_BYTES)
     if not is_whole or not 0 <= index < snapshot.volume_size << 11:
         raise AwsError("ValidationException", "The block has a wrong size or position.")
-    checksum = base64.b64encode(hashlib.sha256(data).digest()).decode()
+    checksum = _checksum(data)
     if headers["x-amz-checksum"] != checksum:
         raise AwsError("ValidationException", "The checksum is wrong.", Reason="INVALID_CONTENT_ENCODING")
     with open(snapshot.image, "r+b") as image:
@@ -220,7 +233,8 @@ def _scan(path: str, _changed_ns: int) -> list[int]:
                 index = os.lseek(image.fileno(), position, os.SEEK_DATA) // BLOCK_BYTES
             except OSError:  # the rest of the file is a hole
                 break
-            if any(os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES)):
+            block = os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES)
+            if block != bytes(len(block)):
                 found.append(index)
             position = (index + 1) * BLOCK_BYTES
     return found
