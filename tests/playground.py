@@ -74,8 +74,8 @@ class Playground:
         return (
             f"{note}It is now {self.date()}. A minute ago, somebody deleted the namespace blog, among other changes. Try:\n"
             f"  etcd-backup backup {CLUSTER} && etcd-backup history {CLUSTER} --since {EARLIER + timedelta(seconds=1):%T}\n"
-            f"  etcd-backup undelete {CLUSTER} -n blog\n"
-            f"  etcd-backup restore {CLUSTER} --at {step('delete the namespace blog')[0]:%T}"
+            f"  etcd-backup undelete {CLUSTER} -n blog    (prints YAML for kubectl create -f -, which the playground lacks)\n"
+            f"  etcd-backup restore {CLUSTER} --at {step('delete the namespace blog')[0]:%T}    (really brings it back, here too)"
         )
 
     def deploy_stack(self) -> str:
@@ -204,7 +204,7 @@ def serve(aws: Scene, playground: Playground, listener: socket.socket, shell: su
             continue
         try:
             if name in ABSENT:
-                raise ValueError(f"The playground has no {name}. With a real cluster, you would run this command.")
+                raise ValueError(f"The playground has no {name}. With a real cluster, you would run this. Here, look with: etcd-backup get {CLUSTER} namespaces")
             if arguments and name not in ("pass-time", "date"):
                 raise ValueError(f"{name} takes no arguments. `welcome` says what it does.")
             client.answer(text=getattr(playground, name.replace("-", "_"))(*arguments))

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from history import EXPECTED, files, image, shop, snapshot_of, step, time
-from images import read_file, sound_image, volume_with
+from images import put_on, read_file, sound_image, volume_with
 from restore_helpers import ask, plan
 from restore_rules import run_commands
 from small_disk import small_disk
@@ -157,3 +157,21 @@ def test_a_warning_says_if_the_log_ends_long_before_the_time(aws):
     snapshot_of(aws, cluster, image("later"), aws.now)
     [warning] = plan(aws, cluster, at=utc(aws.now - timedelta(minutes=30)))["warnings"]
     assert "This is the state of 2026-12-25T21:44:5" in warning
+
+
+@pytest.mark.parametrize("cut_off", "ac")
+def test_a_member_that_was_cut_off_hides_nothing(aws, cut_off):
+    """The snapshots of a run are 7 seconds apart. That of one member has the earlier data."""
+    earlier, later = (time(backup["at"]) for backup in EXPECTED["backups"][1:])
+    aws.clock.move_to(earlier - timedelta(hours=1))
+    cluster = aws.cluster(etcd_clusters=("main",))
+    for name, last_at in (("earlier", earlier), ("later", later + timedelta(seconds=14))):
+        put_on(aws, cluster, {f"main/{member}": image("earlier" if member == cut_off else name) for member in "abc"})
+        for before, id in zip((14, 7, 0), cluster.back_up().values(), strict=True):
+            aws.ec2.snapshots[id].start_time = f"{last_at - timedelta(seconds=before):%Y-%m-%dT%H:%M:%S}.000Z"
+            aws.ec2.snapshots[id].live_until = None
+    aws.clock.move_to(later + timedelta(minutes=1))
+
+    assert json_of(aws, "get", cluster.name, "--at", utc(later + timedelta(seconds=4)))["revision"] > 350
+    run = aws.command("undelete", cluster.name, "-n", "blog")
+    assert "name: fresh" in run.stdout and "deletion at about 2026-12-25T21:43:5" in run.stderr

@@ -35,6 +35,7 @@ def lines(done):
 
 def test_each_step_is_one_line_with_a_time_that_leads_to_the_state_before_it(aws):
     name = shop(aws).name
+    aws.advance(minutes=5)
     done = run(aws, "history", name)
     assert lines(done) == list(LINES.values())
     assert "Warning" not in done.stderr and f"etcd-backup backup {name}" in done.stderr
@@ -83,3 +84,9 @@ def test_several_snapshots_are_joined_and_each_gap_is_explained(aws):
     assert "from 2026-12-25T18:42:36Z to 2026-12-25T20:42:36Z are not shown" in failed and f"{third}: It has older data" in failed
     assert "created  Namespace blog" in run_commands(aws, failed, "etcd-backup diff ")
     assert "from 2026-12-25T21:45:26Z to" in after and f"etcd-backup backup {cluster.name}" in after
+
+
+def test_a_snapshot_that_is_still_being_written_is_named(aws):
+    cluster = shop(aws)
+    aws.ec2.snapshots[cluster.log].status = "pending"
+    assert f"still writing the snapshot {cluster.log}" in run(aws, "history", cluster.name).stderr

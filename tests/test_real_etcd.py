@@ -99,7 +99,8 @@ class Proxy:
                 threading.Thread(target=self._connect, args=(connection,), daemon=True).start()
 
     def _connect(self, connection: socket.socket) -> None:
-        with suppress(OSError):
+        # A member that stops may close its connection without a request.
+        with suppress(OSError, IndexError):
             request = connection.recv(65536).decode()
             peer = socket.create_connection(("127.0.0.1", self._ports[request.split()[1]]))
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")

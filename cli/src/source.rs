@@ -9,7 +9,7 @@ use clap::Args;
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::{choose, read};
 use etcd_backup_core::answer::ChosenBackup;
-use etcd_backup_core::backup::{Backup, Facts};
+use etcd_backup_core::backup::{self, Backup, Facts};
 use etcd_backup_core::command::Command;
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{BackupId, ClusterName};
@@ -112,10 +112,21 @@ pub struct State {
 impl State {
     pub fn new(backup: Backup, opened: read::Opened) -> Self {
         Self {
-            name: format!("{} ({})", backup.id, with_age(backup.at, Timestamp::now())),
+            name: Self::name_of(&backup),
             database: opened.database,
             facts: Some(opened.facts),
             backup: Some(backup),
+        }
+    }
+
+    /// The backup with its time.
+    pub fn name_of(backup: &Backup) -> String {
+        let (id, time) = (&backup.id, with_age(backup.at, Timestamp::now()));
+        match &backup.source {
+            backup::Source::Replay { log, .. } => {
+                format!("{id} and etcd's log in {} (up to {time})", log.id)
+            }
+            _ => format!("{id} ({time})"),
         }
     }
 

@@ -10,6 +10,7 @@ use etcd_backup_core::command::{Command, Commands};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::text::with_age;
+use etcd_backup_core::warning::NoReplay;
 use etcd_backup_kubernetes::compare::{Change, Filter, Verb, Version};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::stamps::Stamps;
@@ -110,7 +111,15 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>, ui: &Ui) -> Result<E
     for gap in &walk.gaps {
         explain(gap, &arguments.which, &catalog, &commands, ui);
     }
-    if newest.is_some_and(|at| at + JUST_TAKEN < now) && catalog.has_volumes {
+    let pending = catalog
+        .backups
+        .all
+        .iter()
+        .find(|backup| backup.is_pending && backup.at > until);
+    if let Some(pending) = pending.filter(|_| newest.is_some()) {
+        let why = NoReplay::Pending(pending.id.clone()).text(cluster, &commands);
+        ui.warning(&format!("Later changes aren't shown. {why}"));
+    } else if newest.is_some_and(|at| at + JUST_TAKEN < now) && catalog.has_volumes {
         let backup = commands.send(&Event::new(Action::Backup, cluster));
         ui.note(&format!("This ends with the newest completed snapshot. To see later changes, first run:\n{backup}"));
     }

@@ -127,6 +127,10 @@ fn policy_missing(context: &Context) -> Option<Finding> {
         return None;
     }
     let message = match context.account.policy() {
+        None if context.settings.is_local() => format!(
+            "Nothing takes snapshots of the etcd volumes, because Data Lifecycle Manager has no policy \"{DLM_POLICY_DESCRIPTION}\". \
+             kops's own backups can be restored all the same. Snapshots add a second copy, and the history."
+        ),
         None => format!("The DLM policy \"{DLM_POLICY_DESCRIPTION}\" doesn't exist."),
         Some(policy) if policy.state == ENABLED => return None,
         Some(policy) => format!(

@@ -59,7 +59,15 @@ impl Kind {
             | Self::RetentionWrong
             | Self::SnapshotTagWrong
             | Self::VolumeTagWrong => Severity::Warning,
-            _ => Severity::Critical,
+            Self::StateStoreUnsafe
+            | Self::VolumeMissing
+            | Self::SnapshotMissing
+            | Self::NotRestorable
+            | Self::VolumeDuplicated
+            | Self::VolumeNotTargeted
+            | Self::VolumeWouldBeDeleted
+            | Self::PolicyMissing
+            | Self::RestoreUnfinished => Severity::Critical,
         }
     }
 }
@@ -114,6 +122,7 @@ impl Finding {
         self
     }
 
+    /// Findings of the same kind with the same cause become one.
     pub fn with_cause(mut self, cause: impl Into<String>) -> Self {
         self.cause = Some(cause.into());
         self

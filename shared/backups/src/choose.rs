@@ -74,7 +74,7 @@ async fn replayed(
     mut base: Choice,
     at: Option<Timestamp>,
 ) -> Result<Choice, Problem> {
-    let Some(at) = at.filter(|at| *at > base.backup.at) else {
+    let Some(at) = at.filter(|at| *at > base.opened.facts.state_at(base.backup.at)) else {
         return Ok(base);
     };
     let logs = logs_after(catalog, at);

@@ -102,7 +102,7 @@ impl Replay {
             .file()
             .try_clone()
             .map_err(ReadError::from)?;
-        let (base_at, log_at) = (base.at, log.at);
+        let (base_at, log_at) = (opened.facts.state_at(base.at), log.at);
         let read = SnapshotVolume::read(catalog.aws, id, move |volume| {
             let mut later = tempfile::tempfile()?;
             copy_database(volume, &mut later)?;

@@ -205,6 +205,13 @@ impl Facts {
         )
     }
 
+    /// The time whose state a backup has. That is when it was taken, unless its member was cut off or etcd was down.
+    pub fn state_at(&self, taken_at: Timestamp) -> Timestamp {
+        // Some Lease changes at least every 10 seconds.
+        let is_stale = self.has_leases && self.data_at + SignedDuration::from_secs(30) < taken_at;
+        if is_stale { self.data_at } else { taken_at }
+    }
+
     /// When this project has restored the etcd that the backup is from, if it has.
     pub fn restored_at(&self) -> Option<Timestamp> {
         let time = Timestamp::from_microsecond(self.revision.try_into().ok()?).ok()?;

@@ -6,9 +6,9 @@ use etcd_backup_core::backup::Source;
 use etcd_backup_core::command::Command;
 use etcd_backup_core::text::{count, short_list, shown};
 use etcd_backup_kubernetes::key::Key;
-use etcd_backup_kubernetes::object::missing_fields_note;
+use etcd_backup_kubernetes::object::{Unreadable, missing_fields_note};
 use etcd_backup_kubernetes::selection::Selection;
-use etcd_backup_kubernetes::undelete::{Found, Offer, is_name, needs_service, resource};
+use etcd_backup_kubernetes::undelete::{Found, Offer, Reason, is_name, needs_service, resource};
 use etcd_data::database::Position;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
@@ -120,10 +120,19 @@ impl Advice<'_, '_> {
     fn left_out(&self) -> Vec<String> {
         let objects = self.found.left_out.iter();
         let objects = objects.map(|object| (&object.key, &object.kind, object.reason.to_string()));
-        under(
+        let mut lines = under(
             "Left out:",
             self.grouped(objects).map(|line| format!("  {line}")),
-        )
+        );
+        if self
+            .found
+            .left_out
+            .iter()
+            .any(|one| matches!(one.reason, Reason::Unreadable(Unreadable::Encrypted)))
+        {
+            lines.push("\nOnly the API server can decrypt objects. Create them anew, or restore the whole cluster with restore --at.".into());
+        }
+        lines
     }
 
     /// Kinds were named, so the objects come without their namespace, or a namespace without its objects.
@@ -207,11 +216,6 @@ impl Advice<'_, '_> {
 
     /// These commands name no volume and no claim, because a PersistentVolume that is replaced loses its claim.
     fn overwritten(&self) -> Vec<String> {
-        let is_deleted =
-            |offer: &Offer<Position>| self.deleted_at.contains_key(&offer.position.revision);
-        if self.offers().all(is_deleted) {
-            return Vec::new();
-        }
         let offers = self
             .offers()
             .filter(|offer| !offer.kind.starts_with("PersistentVolume"));

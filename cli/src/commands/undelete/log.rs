@@ -4,8 +4,7 @@ use std::iter::successors;
 
 use etcd_backup_backups::catalog::Catalog;
 use etcd_backup_backups::replay::{Replay, logs_after};
-use etcd_backup_core::backup::{Backup, Source};
-use etcd_backup_core::text::with_age;
+use etcd_backup_core::backup::{Backup, Source, TAKEN_TOGETHER};
 use etcd_backup_kubernetes::undelete::with_deleted;
 use etcd_data::ReadError;
 use etcd_data::database::Database;
@@ -43,7 +42,10 @@ impl Search<'_> {
             let Some((base, opened)) = open_at(catalog, from, |_| true).await? else {
                 break;
             };
-            let logs = logs_after(catalog, until);
+            // The other members' snapshots of the same run are a little earlier.
+            let earliest = (until - TAKEN_TOGETHER).max(until - until.duration_since(base.at) / 2);
+            let mut logs = logs_after(catalog, earliest);
+            logs.sort_by_key(|log| (log.at < until, log.at.duration_since(until).abs()));
             let replay = Replay::find(catalog, (&base, &opened), logs, until).await;
             match replay.map_err(|error| failure(catalog, error.into()))? {
                 Ok(replay) => {
@@ -121,12 +123,7 @@ fn state<'a>(
     let backup = replay.backup_at(end);
     Ok(State {
         database: Database::open(file)?,
-        name: format!(
-            "{} and etcd's log in {} (up to {})",
-            replay.base.id,
-            replay.log.id,
-            with_age(backup.at, Timestamp::now())
-        ),
+        name: State::name_of(&backup),
         backup: Some(backup),
         facts: None,
     })

@@ -148,6 +148,17 @@ fn a_database_at_the_largest_quota_is_read() {
 /// Short keys in ascending order take the most memory for their size. The function `restore` has 1,769 MiB.
 #[test]
 fn millions_of_keys_take_limited_memory() {
+    // Other tests in the same process would count, too.
+    if std::env::var_os("IS_ALONE").is_none() {
+        let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
+        let run = alone
+            .arg("millions_of_keys")
+            .env("IS_ALONE", "1")
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&run.stdout);
+        return assert!(printed.contains("ok. 1 passed"), "{printed}");
+    }
     let file = tempfile::tempfile().unwrap();
     let (mut writer, mut keys) = (Writer::new(&file).unwrap(), Bucket::new());
     for number in 0..5_000_000_u32 {
