@@ -240,7 +240,7 @@ fn not_restorable(context: &Context, cluster: &ClusterBackups) -> Option<Finding
     }
     let (check, next_step) = (
         cluster.check.as_ref()?,
-        format!("Solve the problem above, and check again:\n{plan}"),
+        format!("Solve the problem above, and check it again:\n{plan}"),
     );
     let event = Event::new(Action::Plan, name);
     if let Some(warning) = cluster.unusable_key() {

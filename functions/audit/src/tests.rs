@@ -1126,7 +1126,7 @@ fn advice_on_backups() {
     aws ec2 create-tags --region eu-west-2 --resources $SNAPSHOT --tags 'Key=KubernetesCluster,Value=k8s' && etcd-backup restore k8s --backup $SNAPSHOT --dry-run --region eu-west-2
 
     What to do:
-    1. Solve the problem above, and check again:
+    1. Solve the problem above, and check it again:
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| records(account).checks.entries.clear()), @r#"
