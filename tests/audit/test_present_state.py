@@ -110,6 +110,22 @@ def test_attached_volumes_whose_tags_name_no_cluster_are_not_lost(aws, cluster):
     assert "whose tags name no cluster" in answer["unchecked"][0]
 
 
+def test_etcd_that_is_emptied_after_the_daily_check(aws, cluster):
+    aws.invoke("converge", {})
+    assert by_stack(aws)["unchecked"] == []
+    aws.advance(minutes=15)
+    cluster.back_up_by_kops(STORE)
+    answer = aws.invoke("audit", {})
+    assert answer["text"].startswith("OK") and f"newest backup of {cluster.name} was not read" in answer["unchecked"][0]
+
+    aws.advance(minutes=15)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.write_control_files("my-kops-state")  # as etcd-manager does when it has created an etcd cluster
+    answer = aws.invoke("audit", {})
+    assert outline(answer) == (None, []) and not answer["text"].startswith("OK")
+    assert refusal(plan, aws, cluster).type == "BackupDoubtful"
+
+
 def test_etcd_that_is_emptied_on_the_day_of_a_restore(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     aws.invoke("converge", {})

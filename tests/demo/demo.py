@@ -44,7 +44,7 @@ def main(aws: Scene) -> None:
     tell("The team deploys the stack. It takes snapshots, and checks them every day.")
     aws.deploy_stack()
     aws.pass_time(timedelta(hours=2))
-    show(screen_after(aws, "audit"))
+    show(screen_after(aws, "audit").replace("\n\n", "\n"))
 
     tell("A new rule of the organization forbids new volumes. The stack alerts:")
     aws.alerts()

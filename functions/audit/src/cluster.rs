@@ -268,6 +268,12 @@ impl<'a> ClusterBackups<'a> {
         self.check.as_ref().filter(|check| now <= check.began_at + CHECKED_WITHIN)
     }
 
+    /// Whether nobody has read its newest backup, which is the first that a restore would try.
+    pub fn is_newest_unread(&self) -> bool {
+        let newest = self.backups(self.now).into_iter().max_set_by_key(|backup| backup.at);
+        !newest.is_empty() && newest.iter().all(|backup| self.verification(&backup.id).is_none())
+    }
+
     /// What the latest check has found if the newest backup belongs to another Kubernetes cluster than earlier ones.
     pub fn doubt(&self) -> Option<&Doubtful> {
         match &self.check.as_ref()?.outcome {

@@ -102,6 +102,7 @@ impl<'a> Context<'a> {
         let gone = self.clusters.values().filter(|cluster| !cluster.exists(self.now));
         unchecked.extend(gone.map(|cluster| Unchecked::DeletedLongAgo(cluster.name.clone())));
         let mut by_gap: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut with_unread = Vec::new();
         for (name, cluster) in self.clusters.iter().filter(|(_, cluster)| cluster.exists(self.now)) {
             let store = &cluster.state_store;
             unchecked.extend(store.failure.clone().map(|error| Unchecked::StateStore(name.clone(), error)));
@@ -111,10 +112,13 @@ impl<'a> Context<'a> {
             } else if matches!(cluster.state(), ClusterState::Unknown(_)) {
                 unchecked.push(Unchecked::State(name.clone()));
             }
-            if let Some(Verdict::Unknown(gap)) = self.verdict(name) {
-                by_gap.entry(*gap).or_default().push(name.clone());
+            match self.verdict(name) {
+                Some(Verdict::Unknown(gap)) => by_gap.entry(*gap).or_default().push(name.clone()),
+                Some(Verdict::Yes) if cluster.is_newest_unread() => with_unread.push(name.clone()),
+                _ => {}
             }
         }
+        unchecked.extend((!with_unread.is_empty()).then_some(Unchecked::NewestBackups(with_unread)));
         unchecked.extend(by_gap.into_iter().map(|(gap, names)| Unchecked::Restore(names, gap)));
         unchecked
     }

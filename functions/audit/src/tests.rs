@@ -788,6 +788,7 @@ fn backup_store(files: BTreeSet<String>) -> BackupStore {
         etcd_cluster: "main".into(),
         location: S3Prefix::parse("s3://store/k8s/backups/etcd/main").unwrap(),
         files,
+        created_at: None,
         expirations: BTreeMap::new(),
     }
 }

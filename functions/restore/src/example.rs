@@ -124,6 +124,7 @@ pub fn cluster(etcd_clusters: &[&str]) -> Inventory {
         etcd_cluster: (*etcd).into(),
         location: location.join(etcd),
         files: [CREATED.into(), SPEC.into(), kops_backup("05:45")].into(),
+        created_at: None,
         expirations: BTreeMap::new(),
     }));
     cluster

@@ -144,6 +144,7 @@ async fn read_backup_store(
 ) -> Result<(BackupStore, Vec<(S3Prefix, String)>), AwsError> {
     let listed = s3::list(aws, &location, "").await?;
     let archived = archived_in(&location, &listed, |file| [CREATED, SPEC].contains(&file));
+    let created_at = listed.get(CREATED).and_then(|file| file.written_at);
     let files: BTreeSet<String> = listed.into_keys().collect();
     let mut expirations = BTreeMap::new();
     for file in [CREATED, SPEC] {
@@ -153,7 +154,7 @@ async fn read_backup_store(
             expirations.insert(file.to_owned(), header);
         }
     }
-    let store = BackupStore { cluster: cluster.clone(), etcd_cluster, location, files, expirations };
+    let store = BackupStore { cluster: cluster.clone(), etcd_cluster, location, files, created_at, expirations };
     Ok((store, archived))
 }
 

@@ -140,7 +140,7 @@ pub fn not_restorable(
                 check_again(context, cluster),
             )
         }
-        Verdict::Unknown(Gap::CheckOutdated | Gap::FirstBackup) => None,
+        Verdict::Unknown(Gap::CheckOutdated | Gap::FirstBackup | Gap::StateStoreUnread) => None,
     }
 }
 

@@ -33,6 +33,8 @@ pub enum Unchecked {
     State(ClusterName),
     /// The backups since the cluster got blank volumes.
     BackupsSince(ClusterName, Timestamp),
+    /// The newest backup of each of these clusters.
+    NewestBackups(Vec<ClusterName>),
     /// Whether these clusters can be restored.
     Restore(Vec<ClusterName>, Gap),
     /// Nobody is subscribed to this topic.
@@ -49,6 +51,7 @@ impl Unchecked {
             | Restore(..) | CallersStateStore(_) | DeletedLongAgo(_) => true,
             Everywhere(_)
             | Off(_)
+            | NewestBackups(_)
             | Locks(_)
             | Record(_)
             | Versioning(..)
@@ -88,6 +91,9 @@ impl Unchecked {
                  found data in these backups.",
                 utc(*since)
             ),
+            Self::NewestBackups(names) => {
+                format!("The newest backup of {} was not read. A plan reads it.", short_list(names, NAMED_MAX))
+            }
             Self::Restore(names, gap) => {
                 format!("It is unknown whether {} can be restored, because {gap}.", short_list(names, NAMED_MAX))
             }

@@ -2,7 +2,7 @@
 //!
 //! The latest check says what a restore would have answered then. What the audit sees now overrules that.
 
-use etcd_backup_core::backup::{BackupError, NoBackup};
+use etcd_backup_core::backup::{BackupError, Doubtful, NoBackup};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Problem};
@@ -40,6 +40,8 @@ pub enum Gap {
     FirstBackup,
     #[strum(to_string = "there is no snapshot, and the state store is unknown")]
     NoStateStore,
+    #[strum(to_string = "there is no snapshot, and the state store could not be read")]
+    StateStoreUnread,
 }
 
 impl Verdict {
@@ -60,23 +62,51 @@ impl Verdict {
             return Self::Unknown(Gap::NoCheck);
         };
         match &check.outcome {
-            Ok(_) if cluster.unusable_key().is_some() => Self::No(Refusal::KeyUnusable),
-            Ok(_) if has_new_etcd(context, cluster, check) => Self::Unknown(Gap::CheckOutdated),
-            Ok(_) if check.began_at > context.now || !cluster.backups(context.now).is_empty() => Self::Yes,
-            Ok(_) if cluster.state_store.failure.is_some() => Self::Unknown(Gap::CheckOutdated),
-            Ok(_) => {
-                let why = NoBackup {
-                    has_volumes: !cluster.etcd.volumes.is_empty(),
-                    lacks_state_store: cluster.state_store.searched.is_empty(),
-                    state_store_warnings: cluster.state_store.warnings.clone(),
-                    ..NoBackup::default()
-                };
-                Self::refused(BackupError::NoBackup(why.into()).into())
-            }
-            Err(problem) => {
-                gap(context, cluster, check, problem).map_or_else(|| Self::refused(problem.clone()), Self::Unknown)
-            }
+            Ok(_) => Self::after_good_check(context, cluster, check),
+            Err(problem) => Self::after_failed_check(context, cluster, check, problem),
         }
+    }
+
+    fn after_good_check(context: &Context, cluster: &ClusterBackups, check: &Check) -> Self {
+        if cluster.unusable_key().is_some() {
+            return Self::No(Refusal::KeyUnusable);
+        }
+        if has_new_etcd(context, cluster, check) {
+            return Self::Unknown(Gap::CheckOutdated);
+        }
+        let audits_earlier_time = context.now < check.began_at;
+        if audits_earlier_time || !cluster.backups(context.now).is_empty() {
+            return Self::Yes;
+        }
+        if cluster.state_store.failure.is_some() {
+            return Self::Unknown(Gap::StateStoreUnread);
+        }
+        let why = NoBackup {
+            has_volumes: !cluster.etcd.volumes.is_empty(),
+            lacks_state_store: cluster.state_store.searched.is_empty(),
+            state_store_warnings: cluster.state_store.warnings.clone(),
+            ..NoBackup::default()
+        };
+        Self::refused(BackupError::NoBackup(why.into()).into())
+    }
+
+    fn after_failed_check(context: &Context, cluster: &ClusterBackups, check: &Check, problem: &Problem) -> Self {
+        // Without a stack, the command has just made the check.
+        let has_stack = !context.settings.is_local();
+        Self::Unknown(match problem {
+            _ if *problem == Problem::CheckUnfinished || problem.outage().is_some() => Gap::CheckFailed,
+            _ if has_stack && is_solved(context, cluster, check, problem) => Gap::CheckOutdated,
+            Problem::Backup(BackupError::NoBackup(why))
+                if !has_stack && why.lacks_state_store && why.unusable.is_empty() =>
+            {
+                Gap::NoStateStore
+            }
+            Problem::Backup(BackupError::Doubtful(doubt)) if is_just_restored(context, cluster, doubt) => {
+                Gap::CheckOutdated
+            }
+            _ if has_stack && awaits_first_snapshots(context, cluster, problem) => Gap::FirstBackup,
+            _ => return Self::refused(problem.clone()),
+        })
     }
 
     fn refused(problem: Problem) -> Self {
@@ -92,10 +122,17 @@ impl Verdict {
     }
 }
 
-/// Whether kops has backed up an etcd that began on blank volumes after the check. A plan would doubt that backup.
+/// Whether kops has backed up an etcd that may have begun empty after the check. A plan would doubt that backup.
+///
+/// It has begun on blank volumes, or etcd-manager has created it anew.
 fn has_new_etcd(context: &Context, cluster: &ClusterBackups, check: &Check) -> bool {
-    let by_kops = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(context.now));
-    cluster.blank_since().zip(by_kops).is_some_and(|(since, newest)| check.began_at < since && since <= newest.at)
+    let Some(store) = cluster.state_store.backup_store(&MAIN.into()) else {
+        return false;
+    };
+    let Some(etcd_began_at) = cluster.blank_since().max(store.created_at) else {
+        return false;
+    };
+    check.began_at < etcd_began_at && store.newest_backup(context.now).is_some_and(|newest| newest.at >= etcd_began_at)
 }
 
 /// What would stop a restore now, whatever the latest check has found.
@@ -112,27 +149,6 @@ fn present_obstacle(context: &Context, cluster: &ClusterBackups) -> Option<Probl
     })
 }
 
-/// Why the problem of a check doesn't show that the cluster can't be restored. `None` if it does.
-fn gap(context: &Context, cluster: &ClusterBackups, check: &Check, problem: &Problem) -> Option<Gap> {
-    if *problem == Problem::CheckUnfinished || problem.outage().is_some() {
-        return Some(Gap::CheckFailed);
-    }
-    // Without a stack, the command has just made the check.
-    if context.settings.is_local() {
-        let is_unsearched = matches!(
-            problem,
-            Problem::Backup(BackupError::NoBackup(why)) if why.lacks_state_store && why.unusable.is_empty()
-        );
-        if is_unsearched {
-            return Some(Gap::NoStateStore);
-        }
-    } else if is_solved(context, cluster, check, problem) {
-        return Some(Gap::CheckOutdated);
-    }
-    let is_doubt = problem.kind() == ErrorKind::BackupDoubtful;
-    awaits_backup(context, cluster, problem).then_some(if is_doubt { Gap::CheckOutdated } else { Gap::FirstBackup })
-}
-
 /// Whether the audit sees that the cause of a check's problem is gone.
 fn is_solved(context: &Context, cluster: &ClusterBackups, check: &Check, problem: &Problem) -> bool {
     let store = &cluster.state_store;
@@ -141,26 +157,23 @@ fn is_solved(context: &Context, cluster: &ClusterBackups, check: &Check, problem
             why.unusable.is_empty() && cluster.backups(context.now).iter().any(|backup| backup.at >= check.began_at)
         }
         Problem::Duplicates(_) => cluster.etcd.volumes.values().all(|volumes| volumes.len() == 1),
-        Problem::VolumeWouldBeDeleted(..) | Problem::Deleted(_) => true,
+        Problem::VolumeWouldBeDeleted(..) => present_obstacle(context, cluster).is_none(),
+        Problem::Deleted(_) => cluster.deletion().is_none(),
         Problem::StateStore(_) => !store.found_in.is_empty() && store.check(|_| true, context.now).is_ok(),
         _ => false,
     }
 }
 
-/// Whether the problem only means that there was no run of DLM since the deployment, the new volumes or the restore.
-fn awaits_backup(context: &Context, cluster: &ClusterBackups, problem: &Problem) -> bool {
-    match problem {
-        Problem::Backup(BackupError::Doubtful(doubtful)) => {
-            let restored_at = cluster.restored_at().max(cluster.etcd.restored_at());
-            restored_at.is_some_and(|at| at > context.due_run && at >= doubtful.backup.at)
-        }
-        // A backup that exists must be readable.
-        Problem::Backup(error) if error.is_unreadable() => false,
-        _ => {
-            problem.kind() == ErrorKind::NoBackup
-                && !context.settings.is_local()
-                && !cluster.etcd.volumes.is_empty()
-                && context.last_change(cluster, cluster.volumes()) > context.due_run
-        }
-    }
+/// Whether a restore has ended after the doubtful backup, and no run of DLM was due since.
+fn is_just_restored(context: &Context, cluster: &ClusterBackups, doubt: &Doubtful) -> bool {
+    let restored_at = cluster.restored_at().max(cluster.etcd.restored_at());
+    restored_at.is_some_and(|at| at > context.due_run && at >= doubt.backup.at)
+}
+
+/// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.
+fn awaits_first_snapshots(context: &Context, cluster: &ClusterBackups, problem: &Problem) -> bool {
+    // A backup that exists must be readable.
+    matches!(problem, Problem::Backup(error) if error.kind() == ErrorKind::NoBackup && !error.is_unreadable())
+        && !cluster.etcd.volumes.is_empty()
+        && context.last_change(cluster, cluster.volumes()) > context.due_run
 }

@@ -39,6 +39,8 @@ pub struct BackupStore {
     pub location: S3Prefix,
     /// The paths of the files in it.
     pub files: BTreeSet<String>,
+    /// When S3 got [`CREATED`].
+    pub created_at: Option<Timestamp>,
     /// S3's header `x-amz-expiration` for the files that a lifecycle rule will delete.
     pub expirations: BTreeMap<String, String>,
 }
@@ -309,6 +311,7 @@ mod tests {
             etcd_cluster: "main".into(),
             location: S3Prefix::parse("s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main").unwrap(),
             files: files.map(str::to_owned).into(),
+            created_at: None,
             expirations: BTreeMap::new(),
         }
     }
