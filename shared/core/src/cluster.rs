@@ -6,7 +6,9 @@ mod wrong_tags;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 pub use self::ec2::{
@@ -58,11 +60,11 @@ pub fn clusters<'a>(
         }
         cluster.volumes.entry(key).or_default().push(volume);
     }
-    for snapshot in snapshots {
-        if snapshot.is_usable()
-            && let Some(Ok(membership)) = Membership::of(&snapshot.tags)
-        {
-            clusters.entry(membership.cluster).or_default().snapshots.entry(membership.key).or_default().push(snapshot);
+    // Tags that snapshots share are only read once.
+    let usable = snapshots.into_iter().filter(|snapshot| snapshot.is_usable());
+    for alike in usable.into_group_map_by(|snapshot| Arc::as_ptr(&snapshot.tags)).into_values() {
+        if let Some(Ok(membership)) = Membership::of(&alike[0].tags) {
+            clusters.entry(membership.cluster).or_default().snapshots.entry(membership.key).or_default().extend(alike);
         }
     }
     for cluster in clusters.values_mut() {
