@@ -7,18 +7,10 @@ import pytest
 
 from harness.aws import Aws
 from harness.invariants import RestoreRules
-from harness.programs import IS_THOROUGH
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "exhaustive: takes long, and only runs with ETCD_BACKUP_NO_SKIPS=1, as in CI")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The slow tests of the deployment come first. Then one worker gets all of them, and prepares them only once."""
-    for item in items:
-        if item.get_closest_marker("exhaustive") and not IS_THOROUGH:
-            item.add_marker(pytest.mark.skip(reason="it takes long. Set ETCD_BACKUP_NO_SKIPS=1"))
     items.sort(key=lambda item: item.path.name not in ("test_template.py", "test_terraform.py"))
 
 

@@ -207,7 +207,6 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
     assert aws.invoke("audit", {})["worst"] == "ok"
 
 
-@pytest.mark.exhaustive
 def test_planned_changes_cause_no_findings(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     settings = {}

@@ -342,6 +342,7 @@ def main() -> None:
     aws = Aws()
     for name in sys.argv[1:] or parts:
         aws.reset()
+        aws.take_usual_time()
         parts[name](aws)
     aws.reset()
 

@@ -146,7 +146,6 @@ def compare(other, server, variables, keys, of_environment, options):
     return seen
 
 
-@pytest.mark.exhaustive
 def test_it_signs_like_the_library_of_the_aws_cli_in_all_combinations(server, variables):
     names = ["staging", "stagign", "only-region", "role"]
     of_environment = [{}, {"AWS_DEFAULT_PROFILE": "staging"}, *({"AWS_PROFILE": name} for name in [*names, ""])]

@@ -33,6 +33,7 @@ class Scene(Aws):
     def begin(self, days_before_deletion: int, days_of_backups: int = 0, control_plane_nodes: int = 1) -> None:
         """Begins in the morning, without a stack. Only a cluster with one control-plane node can lose the namespace."""
         self.reset()
+        self.take_usual_time()
         self.has_stack = False
         self.clock.move_to(
             EARLIER.replace(hour=9, minute=0, second=0, microsecond=0) - (days_before_deletion + days_of_backups) * DAY

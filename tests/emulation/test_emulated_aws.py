@@ -200,6 +200,7 @@ def test_a_cluster_grows(aws):
 
 
 def test_a_protected_control_plane_node_survives_and_the_others_do_not(aws):
+    aws.take_usual_time()
     first, *others = aws.cluster().control_plane_nodes
     aws.boto("ec2").modify_instance_attribute(InstanceId=first, DisableApiTermination={"Value": True})
     assert error_of(aws.boto("ec2").terminate_instances, InstanceIds=[first, *others]) == "OperationNotPermitted"

@@ -59,6 +59,7 @@ def test_a_volume_is_deleted_while_it_is_created_and_its_token_is_used_up(aws):
 
 
 def test_snapshots_of_a_volume_need_a_pause_and_a_smaller_size_is_raised(aws):
+    aws.take_usual_time()
     ec2 = ec2_of_a_program(aws)
     id = ec2.create_volume(**VOLUME)["VolumeId"]
     request = VOLUME | {"SnapshotId": ec2.create_snapshot(VolumeId=id)["SnapshotId"], "Size": 10}

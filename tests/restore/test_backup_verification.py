@@ -340,6 +340,7 @@ def test_there_is_nothing_to_back_up_without_volumes(aws):
 
 
 def test_list_shows_the_backups_newest_first(aws):
+    aws.take_usual_time()
     cluster = aws.cluster(control_plane_nodes=1)
     first = cluster.back_up()
     plan(aws, cluster)

@@ -25,9 +25,7 @@ def restore(aws, cluster, event, volumes_created):
     return answer
 
 
-@pytest.mark.parametrize(
-    "lost", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["volumes there", "volumes lost"]
-)
+@pytest.mark.parametrize("lost", [False, True], ids=["volumes there", "volumes lost"])
 def test_a_restore(aws, lost):
     cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
@@ -46,7 +44,6 @@ def test_a_restore(aws, lost):
     }
 
 
-@pytest.mark.exhaustive
 def test_a_plan_applying_it_and_waiting_for_kopss_backups(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state")
@@ -60,7 +57,6 @@ def test_a_plan_applying_it_and_waiting_for_kopss_backups(aws):
     assert killer.calls_in("starting_etcd") >= {"s3:ListObjectsV2", "s3:GetObject"}
 
 
-@pytest.mark.exhaustive
 def test_a_restore_that_replaces_another(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()

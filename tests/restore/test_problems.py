@@ -108,6 +108,7 @@ def test_a_volume_is_created_without_initialization_rate_if_the_quota_is_used_up
 
 
 def test_a_restore_works_if_ec2_shows_changes_late(aws):
+    aws.take_usual_time()
     cluster = aws.cluster(control_plane_nodes=1)
     cluster.back_up()
     aws.reads_lag_seconds = 12

@@ -193,6 +193,7 @@ class Scenario:
 
 @pytest.mark.parametrize("seed", range(SCENARIOS or (8 if IS_THOROUGH else 2)))
 def test_a_random_scenario(aws, restore_rules, seed):
+    aws.take_usual_time()
     scenario = Scenario(aws, restore_rules, seed)
     try:
         for _ in range(ACTIONS):

@@ -53,6 +53,7 @@ def test_a_person_gets_an_answer_in_time_and_the_restore_goes_on(aws, slow):
 
 
 def test_status_shows_what_happens_next(aws):
+    aws.take_usual_time()
     cluster = aws.cluster()
     cluster.back_up()
     aws.launching_seconds = 200

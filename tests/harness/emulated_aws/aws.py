@@ -96,14 +96,15 @@ class EmulatedAws:
 
         # How long things take. Only calls of functions and other programs take time, not those of the tests.
         self.call_seconds = 0.02
+        # A function asks AWS every few seconds while it waits, so the waits are short. See `take_usual_time`.
         self.volume_creating_seconds = 5.0
-        self.snapshot_pending_seconds = 30.0
+        self.snapshot_pending_seconds = 8.0
         # How long EC2 refuses another snapshot of a volume.
         self.snapshot_interval_seconds = 15.0
-        self.terminating_seconds = 40.0
-        self.launching_seconds = 60.0
+        self.terminating_seconds = 8.0
+        self.launching_seconds = 8.0
         # From a quorum of attached volumes to etcd-manager's first backup: for `main`, and for other etcd clusters.
-        self.first_backup_seconds = (50.0, 15.0)
+        self.first_backup_seconds = (8.0, 4.0)
         # The delay until DescribeVolumes and DescribeInstances show a change.
         self.reads_lag_seconds = 0.0
         # The final states of the next volumes: "available", "creating", "error" or "vanished".
@@ -157,6 +158,11 @@ class EmulatedAws:
         self._past: list[tuple[datetime, dict[str, list[dict[str, Any]]]]] = []
 
     # Time
+
+    def take_usual_time(self) -> None:
+        """From now on, snapshots, instances and etcd take about as long as real ones."""
+        self.snapshot_pending_seconds, self.terminating_seconds, self.launching_seconds = 30.0, 40.0, 60.0
+        self.first_backup_seconds = (50.0, 15.0)
 
     @property
     def now(self) -> datetime:
