@@ -75,10 +75,10 @@ class Playground:
             f"{note}Time has passed, and it is now {self.date()}. A minute ago, somebody deleted the namespace blog.\n"
             "1. Take a snapshot, because it has etcd's log, and see what has happened:\n"
             f"etcd-backup backup {CLUSTER} && etcd-backup history {CLUSTER}\n"
-            "2. Take the whole cluster back to the second before:\n"
-            f"etcd-backup restore {CLUSTER} --at {step('delete the namespace blog')[0]:%T}\n"
-            "Or print only the deleted objects for `kubectl create`. The playground has no kubectl, so it can't create them:\n"
-            f"etcd-backup undelete {CLUSTER} -n blog"
+            "2. Print the deleted objects for `kubectl create`. The playground has no kubectl, so it can't create them:\n"
+            f"etcd-backup undelete {CLUSTER} -n blog\n"
+            "If too much is gone for that, take the whole cluster back to the second before:\n"
+            f"etcd-backup restore {CLUSTER} --at {step('delete the namespace blog')[0]:%T}"
         )
 
     def deploy_stack(self) -> str:
@@ -99,7 +99,9 @@ class Playground:
             raise ValueError("Say how long, with at most two digits: pass-time 10m, pass-time 2h or pass-time 1d.")
         self._aws.pass_time(timedelta(minutes=int(found[1]) * {"m": 1, "h": 60, "d": 24 * 60}[found[2]]))
         alerts = self._aws.alerts()
-        sent = f" The stack has sent:\n\n{alerts}" if alerts else " The stack has sent no alert."
+        sent = (
+            f" Since the last pass-time, the stack has sent:\n\n{alerts}" if alerts else " The stack has sent no alert."
+        )
         return f"It is now {self.date()}.{sent if self._aws.has_stack else ''}"
 
 

@@ -134,7 +134,7 @@ impl Report<'_> {
                 next_steps::apply(&restore.plan, self.shell)
             ));
         } else if self.has_schedule {
-            status.summary += "\nIt continues by itself.";
+            status.summary += "\nIt continues by itself, whether or not you resume it.";
         }
     }
 

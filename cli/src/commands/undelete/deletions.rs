@@ -115,7 +115,7 @@ impl Advice<'_> {
             };
             format!("  {}: {what}: --at {at}", list(names))
         });
-        under("To get another version, name its object, with this time and no other:", lines)
+        under("For another version, run undelete with the object's name and only this --at:", lines)
     }
 
     /// The command for the objects that were already being deleted when the time began.
