@@ -195,7 +195,7 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
         AvailabilityZone=f"{aws.region}a", Size=20, TagSpecifications=[{"ResourceType": "volume", "Tags": tags}]
     )
     audit = aws.invoke("audit", {})
-    assert kinds(audit) == ["volume_duplicated"]
+    assert kinds(audit) == ["volume_duplicated"] and not audit["clusters"][0]["restorable"]
     run_commands(aws, re.search(f"To keep {original}:\n(.*)", audit["text"])[1])
 
     volumes = len(aws.ec2.volumes)

@@ -7,7 +7,7 @@ import pytest
 from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_audit_is_consistent, invoke_offered
-from harness.restore_helpers import apply, deny, operations, plan, refusal, stopped_at
+from harness.restore_helpers import apply, deny, operations, plan, protect_node, refusal, stopped_at
 
 STORE = "s3://my-kops-state"
 
@@ -137,3 +137,63 @@ def test_etcd_that_is_emptied_on_the_day_of_a_restore(aws):
     aws.advance(hours=2)
     restorable, findings = outline(by_command(aws, code=3))
     assert (restorable, findings[0]) == (False, "critical not_restorable")
+
+
+def test_a_refused_plan_overrules_the_daily_check_until_a_plan_succeeds(aws, cluster):
+    aws.invoke("converge", {})
+    assert outline(by_stack(aws)) == (True, [])
+    protect_node(aws, cluster)
+    refusal(plan, aws, cluster, at="2020-01-01T00:00:00Z")
+    assert outline(aws.invoke("audit", {})) == (True, [])
+
+    assert refusal(plan, aws, cluster).type == "ControlPlaneNotReplaceable"
+    answer = aws.invoke("audit", {})
+    assert outline(answer) == (False, ["critical not_restorable"])
+    assert f"The check of {aws.now:%F %H:%M} UTC found" in answer["text"]
+
+    [node] = cluster.control_plane_nodes
+    aws.boto("ec2").modify_instance_attribute(InstanceId=node, DisableApiTermination={"Value": False})
+    plan(aws, cluster)
+    assert outline(aws.invoke("audit", {})) == (True, [])
+
+
+def test_backups_that_nobody_has_read_do_not_count_as_good(aws, cluster):
+    aws.invoke("converge", {})
+    assert "or more" not in by_stack(aws)["text"]
+    s3 = aws.boto("s3")
+    files = s3.list_objects_v2(Bucket="my-kops-state", Prefix=f"{cluster.name}/backups/etcd/main/2")["Contents"]
+    aws.advance(minutes=15)
+    cluster.back_up_by_kops(STORE)
+    assert " or more" in aws.invoke("audit", {})["text"]
+
+    for file in files:
+        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    answer = aws.invoke("audit", {})
+    assert outline(answer) == (None, []) and "nobody has read any" in answer["unchecked"][0]
+
+
+def test_a_cause_outside_the_clusters_is_one_finding(aws, cluster):
+    other = aws.cluster("other.mycompany.tld", control_plane_nodes=1)
+    other.write_control_files("my-kops-state")
+    aws.advance(hours=2)
+
+    def about_both(answer, kind):
+        assert_audit_is_consistent(answer)
+        found = [finding.get("clusters") for finding in answer["findings"] if finding["kind"] == kind]
+        return found == [[cluster.name, other.name]]
+
+    assert about_both(by_command(aws, code=0), "not_restorable")
+    assert about_both(by_command(aws, "--state", "s3://typo", code=3), "not_restorable")
+    rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 90}}
+    aws.boto("s3").put_bucket_lifecycle_configuration(Bucket="my-kops-state", LifecycleConfiguration={"Rules": [rule]})
+    aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
+    answer = by_command(aws, "--state", STORE, code=3)
+    assert about_both(answer, "state_store_unsafe") and about_both(answer, "not_restorable"), answer["text"]
+
+
+def test_it_names_the_restore_that_works_on_a_cluster_that_is_down(aws, cluster):
+    aws.invoke("converge", {})
+    planned = plan(aws, cluster)
+    aws.invoke_in_background("restore", planned["next_event"])
+    aws.wait(until=lambda: "TerminateInstances" in operations(aws))
+    assert f"The restore {planned['restore_id']} has begun" in aws.invoke("audit", {})["text"]

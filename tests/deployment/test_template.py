@@ -408,7 +408,9 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
             cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
 
     # Each parameter of the stack is a variable.
-    variables = re.findall(r"^    ([A-Z]\w+) += .*?var\.(\w+)", (tmp_path / "etcd-backup/main.tf").read_text(), re.MULTILINE)
+    variables = re.findall(
+        r"^    ([A-Z]\w+) += .*?var\.(\w+)", (tmp_path / "etcd-backup/main.tf").read_text(), re.MULTILINE
+    )
     template = json.loads((tmp_path / "etcd-backup/template.json").read_text())
     assert {parameter for parameter, _ in variables} == template["Parameters"].keys()
     assert all(variable.replace("_", "") == parameter.lower() for parameter, variable in variables)

@@ -145,7 +145,8 @@ def assert_audit_is_consistent(audit):
     text = audit["text"]
     assert all(line in text for line in audit["unchecked"]), text
     assert not audit["findings"] or text.startswith(audit["worst"].upper()), text
-    critical = {found.get("cluster") for found in audit["findings"] if found["severity"] == "critical"}
+    severe = [found for found in audit["findings"] if found["severity"] == "critical"]
+    critical = {name for found in severe for name in found.get("clusters", [found.get("cluster")])}
     for cluster in audit["clusters"]:
         assert cluster["restorable"] is not False or cluster["cluster"] in critical, text
         if text.startswith("OK"):

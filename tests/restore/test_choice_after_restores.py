@@ -217,3 +217,16 @@ def test_list_without_a_cluster_shows_the_clusters(aws, has_stack):
     answer = json.loads(aws.command("list", "-o", "json").stdout)
     assert answer["clusters"] == names
     assert invoke_offered(aws, answer["text"])["cluster"] == names[0]
+
+
+def test_a_plan_warns_if_it_would_undo_the_last_restore(aws):
+    cluster = small_cluster(aws)
+    aws.advance(hours=1)
+    cluster.back_up()
+    _, wanted = [backup["id"] for backup in ask(aws, cluster, "list")["backups"]]
+    restore(aws, cluster, backup=wanted)
+    cluster.lose_volumes()
+    [warning] = plan(aws, cluster)["warnings"]
+    assert warning.startswith("The last restore has discarded this data")
+    again = invoke_offered(aws, warning)
+    assert (again["backup"]["id"], again["warnings"]) == (wanted, [])

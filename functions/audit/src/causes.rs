@@ -38,7 +38,9 @@ pub fn one_for_each(symptoms: Vec<Finding>) -> Vec<Finding> {
             }
         }
     }
-    let shared = grouped(findings, |one| one.shared_step.as_ref().map(|_| (one.kind, <&str>::from(one.severity))));
+    let shared = grouped(findings, |one| {
+        one.shared_step.as_ref().map(|_| (one.kind, <&str>::from(one.severity), one.cause.clone()))
+    });
     shared.into_iter().filter_map(joined_across_clusters).collect()
 }
 
@@ -66,9 +68,11 @@ fn joined_across_clusters(group: Vec<Finding>) -> Option<Finding> {
     }
     let number = count(others.len(), "other cluster");
     first.message += &format!(" This also affects {number}: {}.", short_list(&others, PLACES_MAX));
-    first.next_step += &format!("\nFor the other clusters:\n{}", steps.iter().take(PLACES_MAX).join("\n"));
-    if others.len() > PLACES_MAX {
-        first.next_step += "\nDo the same for the rest. With -o json, the audit names all of them.";
+    if steps.iter().any(|step| !step.is_empty()) {
+        first.next_step += &format!("\nFor the other clusters:\n{}", steps.iter().take(PLACES_MAX).join("\n"));
+        if others.len() > PLACES_MAX {
+            first.next_step += "\nDo the same for the rest. With -o json, the audit names all of them.";
+        }
     }
     let clusters = first.cluster.take().into_iter().chain(others).collect();
     Some(Finding { clusters, etcd_cluster: None, member: None, volume_id: None, ..first })

@@ -187,6 +187,11 @@ impl<'a> ClusterBackups<'a> {
         self.records?.verifications.get(id)
     }
 
+    /// Whether somebody has read a backup, and found it good.
+    pub fn is_good(&self, id: &BackupId) -> bool {
+        matches!(self.verification(id), Some(Verification::Good(_)))
+    }
+
     /// Its backups, except those that are damaged, that EC2 is still writing, or whose name is in the future.
     ///
     /// One that nobody has read is left out if it is probably damaged or blank.
@@ -234,7 +239,7 @@ impl<'a> ClusterBackups<'a> {
     /// The latest end of a lock on a good snapshot.
     pub fn locked_until(&self, now: Timestamp) -> Option<Timestamp> {
         let snapshots = self.etcd.snapshots.values().flatten();
-        let good = snapshots.filter(|snapshot| matches!(self.verification_of(snapshot), Some(Verification::Good(_))));
+        let good = snapshots.filter(|snapshot| self.is_good(&BackupId::Snapshot(snapshot.id.clone())));
         good.filter_map(|snapshot| Some(self.locks.get(&snapshot.id)?.until)).max().filter(|until| *until > now)
     }
 
@@ -339,7 +344,7 @@ fn blank_since(volumes: &[&Volume], backups: &Backups) -> Option<Timestamp> {
     is_blank.then_some(since)
 }
 
-/// The latest daily check that is over, or a later plan without options, which shows the same.
+/// The latest daily check that is over, or a later plan without options or its refusal, which show the same.
 fn latest_check(records: &Remembered, now: Timestamp) -> Option<Check> {
     let is_running = records.checks.is_locked(now);
     let check = records.checks.entries.iter().nth_back(is_running.into()).cloned();
@@ -349,5 +354,5 @@ fn latest_check(records: &Remembered, now: Timestamp) -> Option<Check> {
         outcome: Ok(plan.clone()),
         locking: Locking::default(),
     });
-    chain(check, plan).max_by_key(|check| check.began_at)
+    chain!(check, plan, records.refusals.latest().cloned()).max_by_key(|check| check.began_at)
 }

@@ -85,9 +85,7 @@ pub struct Finding {
     /// The kind of the finding that explains this one, and takes it in.
     #[serde(skip)]
     pub effect_of: Option<Kind>,
-    /// If the cause isn't in the cluster, the command that each affected cluster needs.
-    ///
-    /// Such findings of one kind and severity become one.
+    /// See [`Self::shared`].
     #[serde(skip)]
     pub shared_step: Option<String>,
 }
@@ -129,6 +127,14 @@ impl Finding {
     pub fn with_cause(mut self, cause: impl Into<String>) -> Self {
         self.cause = Some(cause.into());
         self
+    }
+
+    /// The cause isn't in the cluster. So findings of one kind and severity become one, across clusters.
+    ///
+    /// `step` is the command that each cluster needs. It is empty if one step helps all.
+    pub fn shared(mut self, cause: impl Into<String>, step: impl ToString) -> Self {
+        self.shared_step = Some(step.to_string());
+        self.with_cause(cause)
     }
 
     pub fn of_cluster(mut self, cluster: &ClusterName) -> Self {

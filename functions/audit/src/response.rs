@@ -110,8 +110,7 @@ impl Audit {
         let OrphanedSnapshots { count: orphaned, gib } = self.orphaned_snapshots;
         if orphaned > 0 {
             text += &format!(
-                "\nDLM will never delete {} ({gib} GiB), because their volumes or schedules no longer exist or were \
-                 replaced.",
+                "\nDLM will never delete {} (at most {gib} GiB) of volumes or schedules that are gone or replaced.",
                 count(orphaned, "snapshot")
             );
         }

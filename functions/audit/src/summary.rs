@@ -26,6 +26,8 @@ pub struct ClusterSummary {
     /// Whether `backups` counts those of kops.
     #[serde(skip)]
     has_searched_kops: bool,
+    #[serde(skip)]
+    is_newest_unread: bool,
     /// Its state as a sentence, if it exists and is down.
     #[serde(skip)]
     pub down: Option<String>,
@@ -43,6 +45,7 @@ impl ClusterSummary {
         let backups = cluster.backups(context.now);
         let verdict = context.verdict(&cluster.name);
         let state = cluster.state();
+        let unfinished = cluster.last_restore.filter(|restore| restore.is_unfinished());
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
@@ -52,7 +55,11 @@ impl ClusterSummary {
             restorable: verdict.and_then(Verdict::is_restorable),
             gap: if let Some(Verdict::Unknown(gap)) = verdict { Some(*gap) } else { None },
             has_searched_kops: cluster.state_store.backup_store(&MAIN.into()).is_some(),
-            down: (state.is_down() && cluster.exists(context.now)).then(|| state.text()),
+            down: (state.is_down() && cluster.exists(context.now)).then(|| match unfinished {
+                Some(restore) => format!("{} The restore {} has begun.", state.text(), restore.id()),
+                None => state.text(),
+            }),
+            is_newest_unread: cluster.is_newest_unread(),
             last_drill: cluster
                 .last_drill()
                 .map(|drill| LastDrill { at: drill.started_at, seconds: drill.drill_seconds() }),
@@ -63,8 +70,9 @@ impl ClusterSummary {
     /// Whether the cluster can be restored, how much would be lost, and when the last drill was.
     pub fn status(&self, now: Timestamp) -> String {
         let age = |time| duration(now.duration_since(time));
+        let or_more = if self.is_newest_unread { " or more" } else { "" };
         let restorable = match (self.restorable, self.latest_backup) {
-            (Some(true), Some(at)) => &format!("can be restored, which would lose the last {}", age(at)),
+            (Some(true), Some(at)) => &format!("can be restored, which would lose the last {}{or_more}", age(at)),
             (Some(true), None) => "can be restored",
             (Some(false), _) => "can't be restored",
             (None, _) if self.gap == Some(Gap::NoCheck) => "no recent check shows whether it can be restored",

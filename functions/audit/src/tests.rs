@@ -1024,7 +1024,7 @@ fn advice_on_backups() {
     aws ec2 create-tags --region eu-west-2 --resources $SNAPSHOT --tags 'Key=KubernetesCluster,Value=k8s' && etcd-backup restore k8s --dry-run --backup $SNAPSHOT --region eu-west-2
 
     What to do:
-    1. Solve the problem above, and check it again:
+    1. The check of 2026-11-22 07:00 UTC found this. Solve it, and check it again:
     etcd-backup restore k8s --dry-run --region eu-west-2
     "#);
     assert_snapshot!(text("a", |account| records(account).checks.entries.clear()), @r#"
@@ -1119,7 +1119,7 @@ fn the_text_names_what_is_no_finding() {
     k8s: can be restored, which would lose the last 60 minutes. No drill yet
       2 volumes, 44 backups from 2026-11-01 06:00 UTC to 2026-11-22 06:30 UTC
     A record of x can't be read, so findings may ignore its restores.
-    DLM will never delete 3 snapshots (60 GiB), because their volumes or schedules no longer exist or were replaced.
+    DLM will never delete 3 snapshots (at most 60 GiB) of volumes or schedules that are gone or replaced.
     ");
 }
 

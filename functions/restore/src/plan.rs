@@ -17,8 +17,9 @@ use etcd_backup_backups::select::{Choice, choose, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::cluster::tags::owner;
+use etcd_backup_core::error::{AwsError, ErrorKind};
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Data, Event, Plan, Problem, Warning};
+use etcd_backup_core::restore::{Check, Data, Event, Locking, Plan, Problem, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{SPEC, Spec, version};
 use itertools::Itertools;
@@ -35,7 +36,14 @@ const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
 
 /// Makes a plan, and keeps it in the record of plans, so that somebody can apply it.
 pub async fn make_and_keep(context: Context<'_>, event: &Event) -> Result<(Plan, Option<OpenBackup>), Problem> {
-    let (plan, backup) = make(context, event).await?;
+    let began_at = Timestamp::now();
+    let made = make(context, event).await;
+    if let Err(problem) = &made
+        && let Err(error) = keep_refusal(context, event, began_at, problem).await
+    {
+        tracing::warn!("{error}");
+    }
+    let (plan, backup) = made?;
     let keep = || async {
         loop {
             let mut plans = context.records.plans(&event.cluster).await?;
@@ -48,6 +56,23 @@ pub async fn make_and_keep(context: Context<'_>, event: &Event) -> Result<(Plan,
     };
     context.with_retry(keep).await?;
     Ok((plan, backup))
+}
+
+/// Tells the stack's audit about a refusal that the daily check would have got, too.
+async fn keep_refusal(
+    context: Context<'_>,
+    event: &Event,
+    began_at: Timestamp,
+    problem: &Problem,
+) -> Result<(), AwsError> {
+    let event = event.as_plan();
+    let is_about_cluster = problem.outage().is_none() && problem.kind() != ErrorKind::ClusterNotFound;
+    if is_about_cluster && event.options().is_empty() && !context.settings.is_local() {
+        let mut refusals = context.records.refusals(&event.cluster).await?;
+        refusals.entries = vec![Check { event, began_at, outcome: Err(problem.clone()), locking: Locking::default() }];
+        context.records.save(&mut refusals).await?;
+    }
+    Ok(())
 }
 
 /// Makes a plan with the options of an event. Also returns the data of its backup, unless volumes are copied.
@@ -134,7 +159,10 @@ async fn read_source(
         drift: drift(aws, &event.cluster, &opened.contents, opened.metadata.data_at).await?,
     };
     let source = DataSource::Backup(opened.backup.clone(), Box::new(data));
-    Ok((source, warnings.into_iter().map(Warning::Backup).collect(), Some(opened)))
+    let undone =
+        catalog.last_restore.as_ref().filter(|last| event.wants_newest() && last.has_discarded(&opened.backup));
+    let undone = undone.map(|last| Warning::Discarded(Box::new(last.plan.event.clone())));
+    Ok((source, undone.into_iter().chain(warnings.into_iter().map(Warning::Backup)).collect(), Some(opened)))
 }
 
 /// The version of etcd that control-plane nodes start now. The chosen backup may be from before an upgrade.

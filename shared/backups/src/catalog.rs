@@ -12,7 +12,7 @@ use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::ids::{BackupId, ClusterName, MAIN, MemberKey, SnapshotId};
-use etcd_backup_core::restore::Stage;
+use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::StateStore;
@@ -54,6 +54,8 @@ pub struct Catalog<'a> {
     remembered: BTreeSet<BackupId>,
     /// The snapshots that restores have taken of the old volumes of `main`. They have the log up to their restore.
     pub(crate) rollbacks: Vec<Backup>,
+    /// The latest restore that is done, if it is on record.
+    pub last_restore: Option<Restore>,
     /// Whether `main` still has a volume.
     pub has_volumes: bool,
     /// Whether it has an autoscaling group of control-plane nodes. That is assumed if it has volumes, or AWS doesn't tell.
@@ -89,7 +91,7 @@ impl<'a> Catalog<'a> {
         // The record only adds the restores that had no old volumes, so a choice doesn't depend on it.
         let mut restores = times_of_restores(&snapshots);
         let done = record.iter().flat_map(|record| &record.entries).filter(|restore| restore.stage == Stage::Done);
-        restores.extend(done.map(|restore| restore.started_at));
+        restores.extend(done.clone().map(|restore| restore.started_at));
         let mut backups = Backups { known, volumes_restored_at: etcd.restored_at(), restores, all: Vec::new() };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
         if snapshots.is_empty() && backups.all.is_empty() && volumes.is_empty() {
@@ -112,6 +114,7 @@ impl<'a> Catalog<'a> {
             unusable_keys: BTreeMap::new(),
             remembered: backups.known.keys().cloned().collect(),
             rollbacks: snapshots.iter().filter(|one| is_rollback_of_main(one)).map(Backup::of_snapshot).collect(),
+            last_restore: done.last().cloned(),
             has_volumes,
             has_groups,
             volumes,

@@ -29,6 +29,7 @@ pub use self::response::{
 };
 pub use self::step::{Leftovers, Stage, Step, Wait};
 pub use self::warning::{Versions, Warning};
+use crate::backup::Backup;
 use crate::error::AwsError;
 use crate::format::Truncated;
 use crate::ids::{InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
@@ -281,6 +282,12 @@ impl Restore {
     /// When it was done.
     pub fn done_at(&self) -> Option<Timestamp> {
         (self.stage == Stage::Done).then_some(self.stage_began_at)
+    }
+
+    /// Whether it has gone back on purpose, to a time before this backup.
+    pub fn has_discarded(&self, backup: &Backup) -> bool {
+        let went_back_to = self.plan.event.selector().at().unwrap_or(self.plan.backup.at);
+        !self.plan.event.wants_newest() && went_back_to < backup.at && backup.at < self.started_at
     }
 
     /// How long a drill has taken until all volumes were available. `None` unless it has passed.

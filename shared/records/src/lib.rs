@@ -24,6 +24,7 @@ use uuid::Uuid;
 const RECORD: &str = "record";
 // The ends of the keys. That of the restores is only the cluster's name, which has no slash.
 const PLANS: &str = "/plan";
+const REFUSALS: &str = "/refusal";
 const CHECKS: &str = "/check";
 const DRILLS: &str = "/drill";
 const BACKUPS: &str = "/backups";
@@ -41,6 +42,8 @@ pub struct Remembered {
     pub restores: Record<Restore>,
     /// The latest plans that people have asked for.
     pub plans: Record<Plan>,
+    /// The latest plan without options that was refused.
+    pub refusals: Record<Check>,
     /// The latest daily check.
     pub checks: Record<Check>,
     pub drills: Record<Restore>,
@@ -65,6 +68,11 @@ impl<'a> Records<'a> {
     /// The latest plans that people have asked for.
     pub async fn plans(self, cluster: &ClusterName) -> Result<Record<Plan>, AwsError> {
         self.read(&format!("{cluster}{PLANS}")).await
+    }
+
+    /// The latest plan without options that was refused.
+    pub async fn refusals(self, cluster: &ClusterName) -> Result<Record<Check>, AwsError> {
+        self.read(&format!("{cluster}{REFUSALS}")).await
     }
 
     /// The latest daily check of a cluster.
@@ -127,6 +135,7 @@ impl<'a> Records<'a> {
             let read = match topic {
                 "" => parse(item).map(|record| of_cluster.restores = record),
                 PLANS => parse(item).map(|record| of_cluster.plans = record),
+                REFUSALS => parse(item).map(|record| of_cluster.refusals = record),
                 CHECKS => parse(item).map(|record| of_cluster.checks = record),
                 DRILLS => parse(item).map(|record| of_cluster.drills = record),
                 _ => {

@@ -128,7 +128,8 @@ pub fn not_restorable(
         Verdict::Unknown(Gap::NoStateStore) => warning(
             format!("It is unknown whether {name} can be restored, because kops's backups weren't searched."),
             "Name kops's state store with --state or KOPS_STATE_STORE, and run the audit again.".to_owned(),
-        ),
+        )
+        .map(|finding| finding.shared("no state store", "")),
         // volume_missing reports a lost cluster.
         _ if cluster.etcd.volumes.is_empty() => None,
         Verdict::Yes => old_backup(context, cluster, check?.outcome.as_ref().ok()?, check?.began_at),
@@ -140,7 +141,7 @@ pub fn not_restorable(
                 check_again(context, cluster),
             )
         }
-        Verdict::Unknown(Gap::CheckOutdated | Gap::FirstBackup | Gap::StateStoreUnread) => None,
+        Verdict::Unknown(_) => None,
     }
 }
 
@@ -168,8 +169,7 @@ fn not_checked(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
     );
     let next_step = format!("Check it now. If that fails, the error says why:\n{plan}");
     let is_due = context.now.duration_since(last_change) > CHECKED_WITHIN;
-    let finding = Finding::warning(Kind::NotRestorable, message, next_step);
-    is_due.then(|| Finding { shared_step: Some(plan.to_string()), ..finding })
+    is_due.then(|| Finding::warning(Kind::NotRestorable, message, next_step).shared("no check", plan))
 }
 
 /// The check has made a plan, but its backup is old.
@@ -207,10 +207,22 @@ fn refused(context: &Context, cluster: &ClusterBackups, event: &Event, problem: 
         let keep = earlier.and_then(|earlier| keep_snapshot(context, cluster, earlier.at));
         next_step.insert_str(0, &keep.unwrap_or_default());
     }
-    Finding::critical(Kind::NotRestorable, message, next_step)
+    let finding = Finding::critical(Kind::NotRestorable, message, next_step);
+    let plan = context.shell.plan(name);
+    match (problem.aws_error(), problem) {
+        (Some(error), _) => finding.shared(format!("{} {:?}", error.operation, error.code), plan),
+        (_, Problem::StateStore(_)) if cluster.state_store.failure.is_some() => finding.shared("state store", plan),
+        _ => finding,
+    }
 }
 
 fn check_again(context: &Context, cluster: &ClusterBackups) -> String {
     let plan = context.shell.plan(&cluster.name);
-    format!("Solve the problem above, and check it again:\n{plan}")
+    // Without a stack, the command has just made the check.
+    match cluster.check.as_ref().filter(|check| check.outcome.is_err() && !context.settings.is_local()) {
+        Some(check) => {
+            format!("The check of {} found this. Solve it, and check it again:\n{plan}", utc(check.began_at))
+        }
+        None => format!("Solve the problem above, and check it again:\n{plan}"),
+    }
 }

@@ -51,7 +51,7 @@ pub fn snapshot_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Find
             finding.severity = Severity::Warning;
         }
         if effect_of.is_none() {
-            finding.shared_step = Some(context.shell.etcd_backup("backup", name).to_string());
+            finding = finding.shared("run", context.shell.etcd_backup("backup", name));
         }
         findings.push(finding.of_volume(volumes[0]).with_cause("run"));
     }

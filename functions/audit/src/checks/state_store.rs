@@ -61,8 +61,11 @@ pub fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Fi
         let is_down = |loss: &Loss| loss.etcd_cluster == problem.etcd_cluster && !loss.has_quorum;
         if problem.risk() != Risk::None || !losses.iter().any(is_down) {
             let next_step = problem.next_step(context.shell);
-            let finding =
-                Finding::critical(Kind::StateStoreUnsafe, problem.message(), next_step).with_cause(problem.cause());
+            let finding = Finding::critical(Kind::StateStoreUnsafe, problem.message(), next_step);
+            let finding = match problem.bucket_with_rule() {
+                Some(bucket) => finding.shared(bucket, ""),
+                None => finding.with_cause(problem.cause()),
+            };
             findings.push(finding.of_etcd_cluster(&problem.etcd_cluster));
         }
     }

@@ -2,10 +2,10 @@
 //!
 //! The latest check says what a restore would have answered then. What the audit sees now overrules that.
 
-use etcd_backup_core::backup::{BackupError, Doubtful, NoBackup};
+use etcd_backup_core::backup::{Backup, BackupError, Doubtful, NoBackup};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, Problem};
+use etcd_backup_core::restore::{Check, Plan, Problem};
 use etcd_backup_core::state_store::{Risk, StateStoreError};
 
 use super::Context;
@@ -36,6 +36,10 @@ pub enum Gap {
     CheckFailed,
     #[strum(to_string = "things have changed since the latest check")]
     CheckOutdated,
+    #[strum(to_string = "etcd may have begun anew since the latest check. A plan finds out")]
+    NewEtcd,
+    #[strum(to_string = "nobody has read any of the backups that are left. A plan reads them")]
+    AllUnread,
     #[strum(to_string = "the first snapshots aren't due yet")]
     FirstBackup,
     #[strum(to_string = "there is no snapshot, and the state store is unknown")]
@@ -62,21 +66,29 @@ impl Verdict {
             return Self::Unknown(Gap::NoCheck);
         };
         match &check.outcome {
-            Ok(_) => Self::after_good_check(context, cluster, check),
+            Ok(plan) => Self::after_good_check(context, cluster, plan),
             Err(problem) => Self::after_failed_check(context, cluster, check, problem),
         }
     }
 
-    fn after_good_check(context: &Context, cluster: &ClusterBackups, check: &Check) -> Self {
+    fn after_good_check(context: &Context, cluster: &ClusterBackups, plan: &Plan) -> Self {
         if cluster.unusable_key().is_some() {
             return Self::No(Refusal::KeyUnusable);
         }
-        if has_new_etcd(context, cluster, check) {
+        if has_new_etcd(context, cluster, plan) {
+            return Self::Unknown(Gap::NewEtcd);
+        }
+        if has_new_duplicate(cluster, plan) {
             return Self::Unknown(Gap::CheckOutdated);
         }
-        let audits_earlier_time = context.now < check.began_at;
-        if audits_earlier_time || !cluster.backups(context.now).is_empty() {
+        let backups = cluster.backups(context.now);
+        let is_good = |backup: &Backup| backup.id == plan.backup.id || cluster.is_good(&backup.id);
+        let audits_earlier_time = context.now < plan.began_at;
+        if audits_earlier_time || backups.iter().any(is_good) {
             return Self::Yes;
+        }
+        if !backups.is_empty() {
+            return Self::Unknown(Gap::AllUnread);
         }
         if cluster.state_store.failure.is_some() {
             return Self::Unknown(Gap::StateStoreUnread);
@@ -125,14 +137,20 @@ impl Verdict {
 /// Whether kops has backed up an etcd that may have begun empty after the check. A plan would doubt that backup.
 ///
 /// It has begun on blank volumes, or etcd-manager has created it anew.
-fn has_new_etcd(context: &Context, cluster: &ClusterBackups, check: &Check) -> bool {
+fn has_new_etcd(context: &Context, cluster: &ClusterBackups, plan: &Plan) -> bool {
     let Some(store) = cluster.state_store.backup_store(&MAIN.into()) else {
         return false;
     };
     let Some(etcd_began_at) = cluster.blank_since().max(store.created_at) else {
         return false;
     };
-    check.began_at < etcd_began_at && store.newest_backup(context.now).is_some_and(|newest| newest.at >= etcd_began_at)
+    plan.began_at < etcd_began_at && store.newest_backup(context.now).is_some_and(|newest| newest.at >= etcd_began_at)
+}
+
+/// Whether a member has got a second volume after the check.
+fn has_new_duplicate(cluster: &ClusterBackups, plan: &Plan) -> bool {
+    let mut duplicates = cluster.etcd.volumes.values().filter(|volumes| volumes.len() > 1).flatten();
+    duplicates.any(|volume| plan.control_plane_finds(volume) && !plan.has_volume(&volume.id))
 }
 
 /// What would stop a restore now, whatever the latest check has found.

@@ -46,8 +46,14 @@ fn of_main(account: &mut Account) -> impl Iterator<Item = &mut Volume> {
     account.volumes.iter_mut().filter(|volume| volume.id.as_str().starts_with("vol-main"))
 }
 
+/// The check has chosen this snapshot.
+fn planned_with(account: &mut Account, snapshot: &str) {
+    check(account).outcome.as_mut().unwrap().backup.id = BackupId::Snapshot(snapshot.into());
+}
+
 /// kops has created blank volumes for these members at this time. DLM has taken the later snapshots of them.
 fn blank(account: &mut Account, members: &str, at: &str) {
+    planned_with(account, "snap-main-a-21-06-00");
     for member in members.split(',') {
         let old = format!("vol-main-{member}");
         let volume = volume_of(account, &old);
@@ -194,6 +200,7 @@ fn without_a_stack() {
             |account| {
                 account.policies.ours[0].state = "DISABLED".to_owned();
                 remove_since(account, "vol", "19T00:00");
+                planned_with(account, "snap-main-a-18-06-00");
             },
             "WARNING, yes, policy_missing",
             "has no snapshot since",

@@ -90,22 +90,22 @@ impl From<StateStoreError> for Problem {
 }
 
 impl Problem {
-    /// The error of AWS, if the same may succeed later.
-    pub fn outage(&self) -> Option<&AwsError> {
+    /// The error of AWS, if that is the problem.
+    pub fn aws_error(&self) -> Option<&AwsError> {
         match self {
-            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => {
-                error.is_transient.then_some(error)
-            }
+            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => Some(error),
             _ => None,
         }
     }
 
+    /// The error of AWS, if the same may succeed later.
+    pub fn outage(&self) -> Option<&AwsError> {
+        self.aws_error().filter(|error| error.is_transient)
+    }
+
     /// The problem as the error of an invocation.
     pub fn error(&self, event: &Event, shell: &Shell) -> Error {
-        let aws_code = match self {
-            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.code.clone(),
-            _ => None,
-        };
+        let aws_code = self.aws_error().and_then(|error| error.code.clone());
         Error { kind: self.kind(), message: self.text(event, shell), aws_code }
     }
 
@@ -272,7 +272,7 @@ fn refusal(error: &AwsError, event: &Event, shell: &Shell) -> String {
         ["UnauthorizedOperation", "AccessDenied", "AccessDeniedException"].iter().any(|code| error.is(code));
     let words = error.to_string().to_lowercase();
     // A policy that demands encryption doesn't say so when it denies a volume.
-    let may_demand_key = is_denied && !words.contains("ec2:createtags");
+    let may_demand_key = is_denied && event.kms_key_id.is_none() && !words.contains("ec2:createtags");
     let permission = "A permission is probably missing, in IAM or in your organization's policies.";
     let is_about_key = may_demand_key || words.contains("kms") || words.contains("encrypt");
     let advice = chain!(is_denied.then(|| permission.to_owned()), is_about_key.then(|| other_key(event, shell)));

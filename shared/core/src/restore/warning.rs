@@ -23,6 +23,7 @@ pub enum Warning {
     StateStore(StateStoreWarning),
     BeforeUpgrade { kubernetes: Option<Versions>, etcd: Option<Versions> },
     NewerThanSpec { kubernetes: Option<Versions>, etcd: Option<Versions> },
+    Discarded(Box<Event>),
     // A cluster that was deleted and created again
     NoEncryptionConfig(Vec<String>),
     NewKeys,
@@ -83,6 +84,11 @@ impl Warning {
                 differences(kubernetes.as_ref(), etcd.as_ref()),
                 shell.etcd_backup("list", cluster),
                 ShellCommand::new("kops edit cluster").option("--name", cluster),
+            ),
+            Self::Discarded(earlier) => format!(
+                "The last restore has discarded this data, and there is no good backup since. To restore the same data \
+                 as then:\n{}",
+                earlier.command(shell)
             ),
             Self::NoEncryptionConfig(names) => format!(
                 "The backup has Secrets or other objects that are encrypted with the key {}, but kops's spec has no \
