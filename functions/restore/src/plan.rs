@@ -17,7 +17,7 @@ use etcd_backup_backups::select::{Choice, choose, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::cluster::tags::owner;
-use etcd_backup_core::error::{AwsError, ErrorKind};
+use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Data, Event, Locking, Plan, Problem, Warning};
 use etcd_backup_core::state::ClusterState;
@@ -58,7 +58,7 @@ pub async fn make_and_keep(context: Context<'_>, event: &Event) -> Result<(Plan,
     Ok((plan, backup))
 }
 
-/// Tells the stack's audit about a refusal that the daily check would have got, too.
+/// Tells the stack's audit about a refusal that overrules the daily check.
 async fn keep_refusal(
     context: Context<'_>,
     event: &Event,
@@ -66,8 +66,8 @@ async fn keep_refusal(
     problem: &Problem,
 ) -> Result<(), AwsError> {
     let event = event.as_plan();
-    let is_about_cluster = problem.outage().is_none() && problem.kind() != ErrorKind::ClusterNotFound;
-    if is_about_cluster && event.options().is_empty() && !context.settings.is_local() {
+    let is_like_check = problem.outage().is_none() && event.options().is_empty() && !context.settings.is_local();
+    if is_like_check && context.records.checks(&event.cluster).await?.latest().is_some() {
         let mut refusals = context.records.refusals(&event.cluster).await?;
         refusals.entries = vec![Check { event, began_at, outcome: Err(problem.clone()), locking: Locking::default() }];
         context.records.save(&mut refusals).await?;

@@ -200,11 +200,11 @@ impl BackupStoreProblem {
                 files.iter().map(|(file, header)| format!("  {file}: {}", sanitize(header))).join("\n")
             ),
             Flaw::BackupOverdue => format!(
-                "The state store has no backup of {name} from the last day. {}. etcd-manager should make one every 15 \
-                 minutes.",
+                "As far as the state store shows, etcd-manager has made no backup of {name} for over a day. {}. It \
+                 should make one every 15 minutes.",
                 match &self.newest_backup {
                     Some(newest) => format!("The newest is from {}", utc(newest.at)),
-                    None => "It has no older one, either".to_owned(),
+                    None => "There is none at all, so they may have been deleted".to_owned(),
                 }
             ),
         }
@@ -435,7 +435,7 @@ mod tests {
             store.files.retain(|file| file.starts_with("control/"));
             store.files.insert("2026-11-21T07:15:12Z-000042/_etcd_backup.meta".to_owned());
         }), @r#"
-        The state store has no backup of main of k8s.mycompany.tld from the last day. The newest is from 2026-11-21 07:15 UTC. etcd-manager should make one every 15 minutes.
+        As far as the state store shows, etcd-manager has made no backup of main of k8s.mycompany.tld for over a day. The newest is from 2026-11-21 07:15 UTC. It should make one every 15 minutes.
         (warning) Look for the reason in the log of etcd-manager:
         kubectl --namespace kube-system logs --tail -1 --selector 'k8s-app=etcd-manager-main' | grep backup
         "#);
