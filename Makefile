@@ -46,7 +46,7 @@ demo playground picture:
 	@PYTHONPATH=tests $(PYTHON) tests/demo/$@.py
 
 .PHONY: test
-test: ## Run the tests; with ETCD_BACKUP_NO_SKIPS=1, the random ones in full
+test: ## Run the tests; with ETCD_BACKUP_NO_SKIPS=1, the long ones with all their cases
 	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
 	cargo build $(CARGO_FLAGS) --bins & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
 	cargo test $(CARGO_FLAGS) --quiet

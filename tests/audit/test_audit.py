@@ -11,6 +11,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
+from harness.programs import is_sampled
 from harness.restore_helpers import apply
 from harness.shell import blocks, run_with_real_cli
 
@@ -225,9 +226,10 @@ def test_planned_changes_cause_no_findings(aws):
     for hour in range(7 * 24):
         if hour in changes:
             changes[hour]()
-        check_clusters(aws)
-        audit = aws.invoke("audit", {}, settings=settings)
-        assert not audit["findings"], f"hour {hour}: {audit['text']}"
+        if hour in changes or is_sampled(hour):
+            check_clusters(aws)
+            audit = aws.invoke("audit", {}, settings=settings)
+            assert not audit["findings"], f"hour {hour}: {audit['text']}"
         aws.advance(hours=1)
     assert audit["clusters"][0]["volumes"] == 6
     assert audit["orphaned_snapshots"]["count"] > 0

@@ -17,7 +17,7 @@ from harness.invariants import assert_audit_is_consistent, invoke_offered, run_c
 from harness.programs import IS_THOROUGH
 from harness.restore_helpers import STAGES, apply, ask, stopped_at
 
-# What happens, and on how many of the 60 days. Outside CI, each happens once.
+# What happens, and on how many of the 60 days. Outside CI, seven different things happen.
 DAYS = {
     "nothing": 16,
     "replace_node": 5,
@@ -190,7 +190,7 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
     aws.invoke("converge", {})
     aws.advance(days=2)
     log, counts = [], [count if IS_THOROUGH else 1 for count in DAYS.values()]
-    for happening in chance.sample([*DAYS], counts=counts, k=sum(counts)):
+    for happening in chance.sample([*DAYS], counts=counts, k=sum(counts) if IS_THOROUGH else 7):
         day = Day(aws, clusters, chance)
         day.wait_until(5, 50)
         getattr(day, happening)()

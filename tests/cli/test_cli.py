@@ -16,6 +16,7 @@ from harness.command import CTRL_C, QUESTION, without_control_codes
 from harness.crashes import without_ids
 from harness.invariants import assert_runs_on, invoke_offered, volumes_of
 from harness.lambda_runtime import ROOT
+from harness.programs import is_sampled
 from harness.restore_helpers import ask, changes, resources, stopped_at, when_first, writes
 from harness.shell import blocks
 
@@ -250,21 +251,22 @@ def test_the_command_goes_on_after_the_function_is_killed_or_an_answer_is_lost(a
 
 @pytest.mark.parametrize("keeps_file", [True, False], ids=["with its file", "without its file"])
 def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(aws, cluster, keeps_file):
-    """Each run is killed at the first call at which no run was killed before.
+    """Each run is killed at the first call that no run has reached before. Outside CI, only at a sample of them.
 
     `restore_rules` watches the control-plane nodes.
     """
     aws.has_stack = False
-    killed_at = set()
+    moments = set()
 
     def kill_if_new(call, when):
         assert volumes_for_kops(aws), "kops would create a blank volume"
         # Only the tags and the filters tell the calls of one operation apart.
         what = [call.parameters.get(name) for name in ("Tags", "Filters")] if call.service == "ec2" else None
         moment = (when, call.name, re.sub(r"\b(vol|i)-\w+", "", without_ids(json.dumps(what))))
-        if moment not in killed_at:
-            killed_at.add(moment)
-            aws.functions[call.access_key_id].kill()
+        if moment not in moments:
+            moments.add(moment)
+            if is_sampled(len(moments)):
+                aws.functions[call.access_key_id].kill()
 
     aws.before_each_call.append(lambda call: kill_if_new(call, "before"))
     aws.after_each_call.append(lambda call: kill_if_new(call, "after"))
@@ -278,7 +280,7 @@ def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(a
     assert json.loads(command.stdout)["healthy"] is True
     assert_is_restored(aws, cluster)
     steps = {"ebs:PutSnapshotBlock", "ec2:CreateVolume", "ec2:DeleteTags", "ec2:TerminateInstances", "ec2:CreateTags"}
-    assert {name for when, name, _ in killed_at if when == "after"} >= steps
+    assert {name for when, name, _ in moments if when == "after"} >= steps
 
 
 @pytest.mark.parametrize("stage", ["creating_volumes", "starting_etcd"])

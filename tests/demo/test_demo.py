@@ -5,8 +5,6 @@ import re
 import subprocess
 import sys
 
-import pytest
-
 from harness.lambda_runtime import ROOT
 
 

@@ -4,28 +4,30 @@ import json
 import re
 
 from harness.lambda_runtime import FunctionError
+from harness.programs import is_sampled
 
 
 class Killer:
-    """Kills the function before and after each call that is new."""
+    """Kills the function before and after each call that is new. Outside CI, it only does so at a sample of them."""
 
     def __init__(self, aws, cluster):
         self.aws, self.cluster = aws, cluster
-        self.killed_at = set()
+        self.moments = set()
         self.stage = "planned"
         aws.before_each_call.append(lambda call: self._kill_if_new(call, "before"))
         aws.after_each_call.append(lambda call: self._kill_if_new(call, "after"))
 
     def calls_in(self, stage):
-        return {name for at, when, name, _ in self.killed_at if (at, when) == (stage, "after")}
+        return {name for at, when, name, _ in self.moments if (at, when) == (stage, "after")}
 
     def _kill_if_new(self, call, when):
         moment = (self.stage, when, call.name, self._describe(call))
         if (call.operation, when) == ("PutItem", "after") and (restores := recorded_restores(self.aws, self.cluster)):
             self.stage = restores[-1]["stage"]
-        if moment not in self.killed_at:
-            self.killed_at.add(moment)
-            self.aws.functions[call.access_key_id].kill()
+        if moment not in self.moments:
+            self.moments.add(moment)
+            if is_sampled(len(self.moments)):
+                self.aws.functions[call.access_key_id].kill()
 
     def _describe(self, call):
         parameters = call.parameters

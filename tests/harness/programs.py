@@ -2,10 +2,11 @@
 
 import os
 import shutil
+import zlib
 
 import pytest
 
-# CI skips nothing, and runs the long random tests in full.
+# CI skips nothing, and runs the long tests with all their cases.
 IS_THOROUGH = os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1"
 
 
@@ -14,3 +15,8 @@ def require(*programs: str) -> None:
     if missing := [program for program in programs if not shutil.which(program)]:
         end = pytest.fail if IS_THOROUGH else pytest.skip
         end(f"not installed: {', '.join(missing)}")
+
+
+def is_sampled(case: object) -> bool:
+    """Whether a long test tries this one of its many cases. CI tries all, and other runs a random, but fixed quarter."""
+    return IS_THOROUGH or zlib.crc32(repr(case).encode()) % 4 == 0

@@ -37,7 +37,7 @@ def test_a_restore(aws, lost):
     written = {"ebs:StartSnapshot", "ebs:PutSnapshotBlock", "ebs:CompleteSnapshot"}
     read_back = {"ebs:ListSnapshotBlocks", "ebs:GetSnapshotBlock"}
     assert killer.calls_in("creating_volumes") >= written | read_back | {"ec2:CreateVolume"}
-    assert {name for _, _, name, _ in killer.killed_at} >= {
+    assert {name for _, _, name, _ in killer.moments} >= {
         "ec2:CreateTags",
         "ec2:DeleteTags",
         "ec2:TerminateInstances",

@@ -59,7 +59,7 @@ def test_three_days_pass_after_each_call(aws, restore_rules, part):
     assert restore(aws, working_cluster(aws)).returncode == 0
     numbers = moments(aws.calls)
     assert len(numbers) > 20
-    for number in numbers[part::PARTS] if IS_THOROUGH else numbers[::4]:
+    for number in numbers[part::PARTS] if IS_THOROUGH else numbers[::8]:
         restore_rules.check()
         aws.reset()
         restore_rules.__init__(aws)
