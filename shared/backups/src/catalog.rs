@@ -90,7 +90,7 @@ impl<'a> Catalog<'a> {
         let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
         // The record only adds the restores that had no old volumes, so a choice doesn't depend on it.
         let mut restores = times_of_restores(&snapshots);
-        let done = record.iter().flat_map(|record| &record.entries).filter(|restore| restore.stage == Stage::Done);
+        let mut done = record.iter().flat_map(|record| &record.entries).filter(|restore| restore.stage == Stage::Done);
         restores.extend(done.clone().map(|restore| restore.started_at));
         let mut backups = Backups { known, volumes_restored_at: etcd.restored_at(), restores, all: Vec::new() };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
@@ -114,7 +114,7 @@ impl<'a> Catalog<'a> {
             unusable_keys: BTreeMap::new(),
             remembered: backups.known.keys().cloned().collect(),
             rollbacks: snapshots.iter().filter(|one| is_rollback_of_main(one)).map(Backup::of_snapshot).collect(),
-            last_restore: done.last().cloned(),
+            last_restore: done.next_back().cloned(),
             has_volumes,
             has_groups,
             volumes,
