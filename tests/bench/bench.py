@@ -11,6 +11,7 @@ import json
 import os
 import re
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -178,9 +179,11 @@ def audit(aws: Aws) -> None:
         "ec2:DescribeSnapshots": lambda _, call: page(call, "snapshotSet", snapshots),
     }
     with patch.dict(OPERATIONS, operations):
-        duration = seconds(aws.invoke, "audit", {})
-        calls = sum(call.operation == "DescribeSnapshots" for call in aws.calls)
-        report("audit: 10,002 volumes with 140,028 snapshots", duration, peak_kib(aws, "audit"))
+        durations = [seconds(aws.invoke, "audit", {})]
+        calls, peak = sum(call.operation == "DescribeSnapshots" for call in aws.calls), peak_kib(aws, "audit")
+        # One run is so short that its time varies by a third.
+        durations += [seconds(aws.invoke, "audit", {}) for _ in range(4)]
+        report("audit: 10,002 volumes with 140,028 snapshots", statistics.median(durations), peak)
         print(f"  it made {calls} calls for {len(snapshots) // 1000 + 1} pages of snapshots")
         report_python("  only reading them with boto3", aws, AUDIT_BY_BOTO3)
 
