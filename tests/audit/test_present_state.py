@@ -151,6 +151,11 @@ def test_a_refused_plan_overrules_the_daily_check_until_a_plan_succeeds(aws, clu
     assert outline(answer) == (False, ["critical not_restorable"])
     assert f"The check of {aws.now:%F %H:%M} UTC found" in answer["text"]
 
+    # What the audit sees itself comes first, and no check has found that.
+    answer = aws.invoke("audit", {}, settings={"STATE_STORE": "s3://typo"})
+    assert "protected" not in answer["text"] and "found this" not in answer["text"], answer["text"]
+    assert outline(answer)[0] is False
+
     [node] = cluster.control_plane_nodes
     aws.boto("ec2").modify_instance_attribute(InstanceId=node, DisableApiTermination={"Value": False})
     plan(aws, cluster)

@@ -4,7 +4,7 @@ use etcd_backup_core::backup::{BackupError, BackupWarning, COMPARED_WITHIN};
 use etcd_backup_core::cluster::tags::RESTORE;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
-use etcd_backup_core::restore::{Action, Event, Plan, Problem, Restore, Warning};
+use etcd_backup_core::restore::{Action, Check, Event, Plan, Problem, Restore, Warning};
 use etcd_backup_core::state::is_waiting;
 use jiff::Timestamp;
 
@@ -191,7 +191,15 @@ fn old_backup(context: &Context, cluster: &ClusterBackups, plan: &Plan, checked_
 /// A restore would end with this problem.
 fn refused(context: &Context, cluster: &ClusterBackups, event: &Event, problem: &Problem) -> Finding {
     let name = &cluster.name;
-    let mut next_step = check_again(context, cluster);
+    let plan = context.shell.plan(name);
+    // Without a stack, the command has just made the check.
+    let has_found_it = |check: &&Check| check.outcome.as_ref() == Err(problem) && !context.settings.is_local();
+    let mut next_step = match cluster.check.as_ref().filter(has_found_it) {
+        Some(check) => {
+            format!("The check of {} found this. Solve it, and check it again:\n{plan}", utc(check.began_at))
+        }
+        None => check_again(context, cluster),
+    };
     let text = problem.text(event, context.shell);
     let mut message = format!("{name} can't be restored: {text}");
     // Only a person knows whether the earlier cluster is needed. Its backups must last until somebody has decided that.
@@ -208,7 +216,6 @@ fn refused(context: &Context, cluster: &ClusterBackups, event: &Event, problem: 
         next_step.insert_str(0, &keep.unwrap_or_default());
     }
     let finding = Finding::critical(Kind::NotRestorable, message, next_step);
-    let plan = context.shell.plan(name);
     match (problem.aws_error(), problem) {
         (Some(error), _) => finding.shared(format!("{} {:?}", error.operation, error.code), plan),
         (_, Problem::StateStore(_)) if cluster.state_store.failure.is_some() => finding.shared("state store", plan),
@@ -218,11 +225,5 @@ fn refused(context: &Context, cluster: &ClusterBackups, event: &Event, problem: 
 
 fn check_again(context: &Context, cluster: &ClusterBackups) -> String {
     let plan = context.shell.plan(&cluster.name);
-    // Without a stack, the command has just made the check.
-    match cluster.check.as_ref().filter(|check| check.outcome.is_err() && !context.settings.is_local()) {
-        Some(check) => {
-            format!("The check of {} found this. Solve it, and check it again:\n{plan}", utc(check.began_at))
-        }
-        None => format!("Solve the problem above, and check it again:\n{plan}"),
-    }
+    format!("Solve the problem above, and check it again:\n{plan}")
 }
