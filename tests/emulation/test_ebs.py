@@ -36,6 +36,7 @@ def complete(aws, id, count=1):
 
 
 def test_a_written_snapshot_is_completed_before_it_can_be_read(aws):
+    aws.take_usual_time()
     ebs, id = aws.boto("ebs"), start(aws, ClientToken="token")
     assert refusal(put, aws, id, b"short") == (400, "ValidationException", "INVALID_PARAMETER_VALUE")
     assert refusal(put, aws, id, checksum_of=b"other")[:2] == (403, "InvalidSignatureException")

@@ -153,6 +153,7 @@ def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
     """They don't share a record, and people kill and cancel both."""
     chance = random.Random(seed)
     aws.snapshot_pending_seconds = aws.terminating_seconds = aws.launching_seconds = 15
+    aws.snapshot_unreadable_seconds = aws.nodes_look_seconds = 60
     aws.invoke("converge", {})
     commands, invocations, story = [], [], []
 

@@ -122,6 +122,7 @@ def test_while_somebody_works_on_a_restore_others_get_its_status(aws, cluster):
 
 
 def test_without_a_schedule_a_person_goes_on_where_the_time_was_up(aws, cluster):
+    aws.take_usual_time()
     planned = ask(aws, cluster, "plan")
     answer = work_on(aws, planned, timeout_seconds=70)
     assert answer["stage"] in STAGES and answer["problem"] is None

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
 
 @pytest.mark.parametrize("slow", ["nothing", "reading", "EC2"])
 def test_a_person_gets_an_answer_in_time_and_the_restore_goes_on(aws, slow):
+    aws.snapshot_unreadable_seconds = 60
     cluster = aws.cluster(control_plane_nodes=1)
     cluster.back_up()
     planned = plan(aws, cluster)
@@ -204,6 +205,7 @@ def test_a_write_goes_on_while_the_record_cannot_be_saved(aws):
 
 
 def test_restores_of_several_clusters_run_side_by_side(aws):
+    aws.take_usual_time()
     clusters = [aws.cluster(f"{name}.mycompany.tld", control_plane_nodes=1) for name in ("k8s", "other")]
     for cluster in clusters:
         cluster.back_up()

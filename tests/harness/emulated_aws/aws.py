@@ -99,10 +99,14 @@ class EmulatedAws:
         # A function asks AWS every few seconds while it waits, so the waits are short. See `take_usual_time`.
         self.volume_creating_seconds = 5.0
         self.snapshot_pending_seconds = 8.0
+        # From StartSnapshot until the blocks can be listed.
+        self.snapshot_unreadable_seconds = 12.0
         # How long EC2 refuses another snapshot of a volume.
         self.snapshot_interval_seconds = 15.0
         self.terminating_seconds = 8.0
         self.launching_seconds = 8.0
+        # How often control-plane nodes look for a volume that they lack.
+        self.nodes_look_seconds = 6.0
         # From a quorum of attached volumes to etcd-manager's first backup: for `main`, and for other etcd clusters.
         self.first_backup_seconds = (8.0, 4.0)
         # The delay until DescribeVolumes and DescribeInstances show a change.
@@ -161,6 +165,7 @@ class EmulatedAws:
 
     def take_usual_time(self) -> None:
         """From now on, snapshots, instances and etcd take about as long as real ones."""
+        self.snapshot_unreadable_seconds = self.nodes_look_seconds = 60.0
         self.snapshot_pending_seconds, self.terminating_seconds, self.launching_seconds = 30.0, 40.0, 60.0
         self.first_backup_seconds = (50.0, 15.0)
 

@@ -182,7 +182,7 @@ def _is_for_control_plane(tags: dict[str, str], cluster: str) -> bool:
 
 
 def let_nodes_look(aws: "EmulatedAws") -> None:
-    """If a control-plane node has no volume for an etcd cluster, the nodes look for volumes every minute."""
+    """If a control-plane node has no volume for an etcd cluster, the nodes look for volumes again and again."""
 
     def look() -> None:
         aws.nodes_look_soon = False
@@ -197,7 +197,7 @@ def let_nodes_look(aws: "EmulatedAws") -> None:
     )
     if lacks and not aws.nodes_look_soon:
         aws.nodes_look_soon = True
-        aws.clock.after(60, look)
+        aws.clock.after(aws.nodes_look_seconds, look)
 
 
 def _lacking(aws: "EmulatedAws", cluster: WatchedCluster, node: Any) -> list[str]:

@@ -119,7 +119,7 @@ def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     )
     snapshot.status, snapshot.written = "pending", set()
     # Even if it is completed earlier (blocks.json, encryption_contract.json).
-    snapshot.readable_at = aws.now + timedelta(minutes=1)
+    snapshot.readable_at = aws.now + timedelta(seconds=aws.snapshot_unreadable_seconds)
     handle, snapshot.image = tempfile.mkstemp(suffix=".img", dir=aws.images.name)
     os.truncate(handle, volume.size << 30)
     os.close(handle)
