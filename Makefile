@@ -46,7 +46,7 @@ demo playground picture:
 	@PYTHONPATH=tests $(PYTHON) tests/demo/$@.py
 
 .PHONY: test
-test: ## Run the tests; with ETCD_BACKUP_NO_SKIPS=1, the long ones with all their cases
+test: ## Run the tests; the slowest ones only with ETCD_BACKUP_NO_SKIPS=1, as in CI
 	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
 	cargo build $(CARGO_FLAGS) --bins & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
 	cargo test $(CARGO_FLAGS) --quiet

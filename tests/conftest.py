@@ -7,11 +7,27 @@ import pytest
 
 from harness.aws import Aws
 from harness.invariants import RestoreRules
+from harness.programs import IS_THOROUGH
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow: only runs with ETCD_BACKUP_NO_SKIPS=1, as in CI")
+    config.addinivalue_line("markers", "slow_cases: the cases after the first only run with ETCD_BACKUP_NO_SKIPS=1")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """The slow tests of the deployment come first. Then one worker gets all of them, and prepares them only once."""
     items.sort(key=lambda item: item.path.name not in ("test_template.py", "test_terraform.py"))
+    if not IS_THOROUGH:
+        _skip_slow(items)
+
+
+def _skip_slow(items: list[pytest.Item]) -> None:
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("slow") or (item.get_closest_marker("slow_cases") and item.function in seen):
+            item.add_marker(pytest.mark.skip("slow, so it only runs with ETCD_BACKUP_NO_SKIPS=1"))
+        seen.add(item.function)
 
 
 @pytest.fixture(scope="session")

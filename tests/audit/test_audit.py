@@ -11,7 +11,6 @@ from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
-from harness.programs import is_sampled
 from harness.restore_helpers import apply
 from harness.shell import blocks, run_with_real_cli
 
@@ -208,6 +207,7 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
     assert aws.invoke("audit", {})["worst"] == "ok"
 
 
+@pytest.mark.slow
 def test_planned_changes_cause_no_findings(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     settings = {}
@@ -226,10 +226,9 @@ def test_planned_changes_cause_no_findings(aws):
     for hour in range(7 * 24):
         if hour in changes:
             changes[hour]()
-        if hour in changes or is_sampled(hour):
-            check_clusters(aws)
-            audit = aws.invoke("audit", {}, settings=settings)
-            assert not audit["findings"], f"hour {hour}: {audit['text']}"
+        check_clusters(aws)
+        audit = aws.invoke("audit", {}, settings=settings)
+        assert not audit["findings"], f"hour {hour}: {audit['text']}"
         aws.advance(hours=1)
     assert audit["clusters"][0]["volumes"] == 6
     assert audit["orphaned_snapshots"]["count"] > 0
@@ -267,6 +266,7 @@ def test_a_control_plane_node_that_has_lost_both_volumes_is_named(aws, backed_up
     assert node not in backed_up.control_plane_nodes
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "has_control_plane", [False, True], ids=["without control-plane nodes", "with control-plane nodes"]
 )
@@ -422,6 +422,7 @@ def test_the_printed_command_deletes_a_second_policy(aws):
     assert [policy["PolicyId"] for policy in aws.boto("dlm").get_lifecycle_policies()["Policies"]] == [ours["PolicyId"]]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
 def test_the_commands_on_the_page_on_costs_find_and_delete_what_is_left(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))

@@ -113,6 +113,7 @@ def test_the_question_comes_after_the_same_text_as_that_of_a_dry_run(aws):
         assert shown in words(run(aws, f"restore {NAME} {options}", 1, typed="no\n").stdout).partition(QUESTION)[0]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("stage", "has_newer_backup", "resumes"),
     [("creating_volumes", True, False), ("creating_volumes", False, True), ("starting_etcd", False, True)],

@@ -249,6 +249,7 @@ def test_the_command_goes_on_after_the_function_is_killed_or_an_answer_is_lost(a
     assert_is_restored(aws, cluster)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("keeps_file", [True, False], ids=["with its file", "without its file"])
 def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(aws, cluster, keeps_file):
     """Each run is killed at the first call that no run has reached before. Outside CI, only at a sample of them.

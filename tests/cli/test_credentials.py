@@ -154,6 +154,7 @@ def test_it_signs_like_the_library_of_the_aws_cli_in_all_combinations(server, va
     assert seen == {None, "EXPORTED", "OFTHEDEFAULT", "OFSTAGING", "ROLEOFSTAGING"}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
 def test_with_exported_keys_it_signs_like_the_aws_cli(server, variables):
     of_environment = [{}, {"AWS_PROFILE": "staging"}, {"AWS_PROFILE": "stagign"}]

@@ -16,7 +16,7 @@ from harness.images import kubernetes_objects, put_on, sound_image
 from harness.programs import IS_THOROUGH, require
 from harness.recording import Recording, records_of
 
-SEEDS = range(12 if IS_THOROUGH else 2)
+SEEDS = range(12 if IS_THOROUGH else 1)
 
 
 @pytest.fixture

@@ -215,6 +215,7 @@ def test_functions_need_exactly_their_permissions(aws, functions):
         function.check_permissions()
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("sets_create_action", [True, False])
 def test_restore_can_only_delete_what_it_has_made_and_never_used(aws, functions, sets_create_action):
     restore, cluster = functions["restore"], aws.cluster(control_plane_nodes=1)
@@ -378,6 +379,7 @@ def test_the_state_store_is_asked_for_first_and_cannot_be_forgotten(release):
     assert [value for value in values if re.fullmatch(store["AllowedPattern"], value)] == values[-2:]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("terraform"), reason="Terraform isn't installed")
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
@@ -407,11 +409,10 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
         with pytest.raises(AssertionError, match="state_store"):
             cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
 
-    # Each parameter of the stack is a variable.
-    variables = re.findall(
-        r"^    ([A-Z]\w+) += .*?var\.(\w+)", (tmp_path / "etcd-backup/main.tf").read_text(), re.MULTILINE
-    )
-    template = json.loads((tmp_path / "etcd-backup/template.json").read_text())
+
+def test_each_parameter_of_the_stack_is_a_variable_of_terraform(release):
+    variables = re.findall(r"^    ([A-Z]\w+) += .*?var\.(\w+)", (release / "main.tf").read_text(), re.MULTILINE)
+    template = json.loads((release / "template.json").read_text())
     assert {parameter for parameter, _ in variables} == template["Parameters"].keys()
     assert all(variable.replace("_", "") == parameter.lower() for parameter, variable in variables)
 
@@ -441,6 +442,7 @@ def test_the_commands_in_the_documentation_create_update_and_remove_a_stack(clou
     assert cloudformation.settings() == {}
 
 
+@pytest.mark.slow
 def test_the_commands_in_the_documentation_create_and_update_a_stack_set(cloudformation, paste, tmp_path):
     organizations, stack_sets = cloudformation.boto("organizations"), cloudformation.boto("cloudformation")
     organizations.create_organization(FeatureSet="ALL")

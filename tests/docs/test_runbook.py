@@ -33,6 +33,7 @@ def test_the_runbook_fits_on_one_screen():
     assert len((ROOT / RUNBOOK).read_text().splitlines()) <= 40
 
 
+@pytest.mark.slow_cases
 def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
     aws.has_stack = False
     aws.allow("etcd-backup", [json.loads(*blocks("docs/security-and-costs.md", "Run without a stack", "json"))])

@@ -148,7 +148,7 @@ def test_the_plan_says_that_the_quorum_is_lost(aws, are_blank):
     assert "has lost its quorum" in answer["text"] and "volumes still exist" not in answer["text"]
 
 
-@pytest.mark.parametrize("seed", range(16 if IS_THOROUGH else 2))
+@pytest.mark.parametrize("seed", range(16 if IS_THOROUGH else 1))
 def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
     """They don't share a record, and people kill and cancel both."""
     chance = random.Random(seed)

@@ -115,6 +115,7 @@ def test_only_a_lower_retention_leaves_orphans(aws):
     assert not locks(aws) and last in snapshots_of(aws, volume)[:-2]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["governance", "compliance"])
 def test_three_weeks_after_etcd_was_emptied_its_data_comes_back(aws, restore_rules, mode):
     cluster = managed_cluster(aws, SNAPSHOT_LOCK=mode)
@@ -201,6 +202,7 @@ def test_the_plan_for_an_existing_policy_says_that_locks_will_begin(aws):
     assert "lock" not in aws.invoke("converge", {"action": "plan"}, settings={"SNAPSHOT_LOCK": "none"})["text"]
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("action", ["ec2:LockSnapshot", "ec2:DescribeLockedSnapshots"])
 def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
     cluster = managed_cluster(aws, DRILL_INTERVAL_DAYS="7")
@@ -237,6 +239,7 @@ def test_a_lost_answer_is_no_failure(aws):
     assert len(calls_of(aws, "LockSnapshot")) == 2 and len(locks(aws)) == 1 and not findings(aws)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["governance", "compliance"])
 def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_deleted(aws, restore_rules, mode):
     cluster = managed_cluster(aws, nodes=3, SNAPSHOT_LOCK=mode)

@@ -131,6 +131,7 @@ def flip_a_bit(log):
         os.pwrite(file.fileno(), b".", at)
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("later", "reason"),
     [

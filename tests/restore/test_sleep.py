@@ -104,6 +104,7 @@ def sleep_after(aws, number):
         assert answer["cluster_state"] == "between_volumes" and run.returncode == 1, about
 
 
+@pytest.mark.slow
 def test_a_slow_but_steady_transfer_is_not_cancelled(aws, tmp_path):
     aws.has_stack = False
     cluster = small_cluster(aws)

@@ -113,6 +113,7 @@ def test_old_data_gets_the_version_of_etcd_that_control_plane_nodes_have_now(aws
     assert read_file(aws.ec2.volumes[volumes_of(answer)["main/a"]].image, "/state").endswith(b"3.7.1")
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize("kops", ["1.11", "1.25", "1.36"])
 def test_control_plane_nodes_of_every_kops_version_find_volumes_from_old_snapshots(aws, kops):
     """Before kops 1.26, volumes and their snapshots have only one of the two role tags."""
@@ -163,6 +164,7 @@ def test_the_iops_of_gp2_volumes_are_not_requested(aws):
     assert [(volume["VolumeType"], volume.get("Iops")) for volume in created] == [("gp2", None)] * 2
 
 
+@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("volume", "expected"),
     [
