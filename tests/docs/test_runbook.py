@@ -79,6 +79,7 @@ def test_a_plan_that_takes_long_is_shown(aws):
     assert "Plan r-" in run_bash(aws, f"{RESTORE}[ $? = 1 ]", typed="\n")
 
 
+@pytest.mark.slow
 def test_a_failure_is_shown_although_the_restore_waits_for_the_same(aws, cluster):
     aws.fail("ec2", "CreateVolume", count=120, code="InsufficientVolumeCapacity", status=500)
     with aws.schedule():

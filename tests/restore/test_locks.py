@@ -265,6 +265,7 @@ def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_delet
     assert_runs_on(aws, cluster, volumes_of(done))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
 def test_the_documented_clean_up_names_a_locked_snapshot_and_goes_on(aws):
     cluster = managed_cluster(aws)

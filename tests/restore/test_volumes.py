@@ -32,7 +32,10 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
     [
         {"volume": FULL_SIZE},
         {"control_plane_nodes": 1},
-        {"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")},
+        pytest.param(
+            {"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")},
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["three control-plane nodes", "one control-plane node", "five control-plane nodes"],
 )
