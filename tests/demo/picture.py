@@ -22,9 +22,9 @@ STYLES = {
 
 
 def draw(lines: list[str]) -> str:
-    texts, row = [], 1
+    texts, row, styles = [], 1, set()
     for line in lines:
-        column, styles = 0, set()
+        column = 0
         for codes, word in re.findall(r"\x1b\[([\d;]*)m|\x1b\[[\d;?]*[A-Za-z]|([^\x1b ]+| )", line):
             if not word:
                 styles = set() if codes in ("", "0") else styles | set(codes.split(";"))
