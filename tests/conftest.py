@@ -15,14 +15,16 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow_cases: the cases after the first only run with ETCD_BACKUP_NO_SKIPS=1")
 
 
+@pytest.hookimpl(trylast=True)  # after `-k` has chosen its tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The slow tests of the deployment come first. Then one worker gets all of them, and prepares them only once."""
+    # The tests of the deployment come first. Then one worker usually gets all of them, and prepares them only once.
     items.sort(key=lambda item: item.path.name not in ("test_template.py", "test_terraform.py"))
     if not IS_THOROUGH:
         _skip_slow(items)
 
 
 def _skip_slow(items: list[pytest.Item]) -> None:
+    """Of the chosen cases of a test with `slow_cases`, the first one runs. So each of them can run alone."""
     seen = set()
     for item in items:
         if item.get_closest_marker("slow") or (item.get_closest_marker("slow_cases") and item.function in seen):

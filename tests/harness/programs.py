@@ -6,7 +6,7 @@ import zlib
 
 import pytest
 
-# CI skips nothing, and runs the long tests with all their cases.
+# CI sets this. Then the slow tests run, too, and the long ones try more cases.
 IS_THOROUGH = os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1"
 
 
