@@ -1,17 +1,19 @@
 //! Makes one finding of all that have the same cause.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 
 use etcd_backup_core::format::{count, short_list};
+use etcd_backup_core::ids::ClusterName;
 use itertools::Itertools;
 
 use crate::finding::Finding;
 
 /// How many further members, etcd clusters or clusters a message names.
 const PLACES_MAX: usize = 10;
-/// How many of its effects a finding describes. A missing DLM policy has one in each cluster.
-const EFFECTS_MAX: usize = 3;
+/// In how many clusters a finding describes its effects. A missing DLM policy has some in each cluster.
+const DESCRIBED_MAX: usize = 3;
+const SAME_FOR_THE_REST: &str = "Do the same for the rest. With -o json, the audit names all of them.";
 
 /// Joins those that are alike, and adds effects to their causes. The order stays.
 pub fn one_for_each(symptoms: Vec<Finding>) -> Vec<Finding> {
@@ -21,27 +23,47 @@ pub fn one_for_each(symptoms: Vec<Finding>) -> Vec<Finding> {
     // Of several with the same key, the first one counts.
     let causes: HashMap<_, _> =
         findings.iter().enumerate().rev().map(|(index, one)| ((one.kind, one.cluster.clone()), index)).collect();
-    let mut described = vec![0; findings.len()];
+    let mut effects_by_cause: BTreeMap<usize, Vec<Finding>> = BTreeMap::new();
     for effect in effects {
         let places = [effect.cluster.clone(), None];
-        let Some(&index) = places.into_iter().filter_map(|place| causes.get(&(effect.effect_of?, place))).min() else {
-            findings.push(effect);
-            continue;
-        };
-        let cause = &mut findings[index];
-        cause.severity = cause.severity.max(effect.severity);
-        described[index] += 1;
-        if described[index] <= EFFECTS_MAX {
-            cause.message += &format!(" So {}", effect.message);
-            if !effect.next_step.is_empty() {
-                cause.next_step += &format!("\n{}", effect.next_step);
-            }
+        match places.into_iter().filter_map(|place| causes.get(&(effect.effect_of?, place))).min() {
+            Some(&index) => effects_by_cause.entry(index).or_default().push(effect),
+            None => findings.push(effect),
         }
+    }
+    for (index, effects) in effects_by_cause {
+        add_effects(&mut findings[index], &effects);
     }
     let shared = grouped(findings, |one| {
         one.shared_step.as_ref().map(|_| (one.kind, <&str>::from(one.severity), one.cause.clone()))
     });
     shared.into_iter().filter_map(joined_across_clusters).collect()
+}
+
+/// Describes the effects in the first clusters, and names the other clusters.
+fn add_effects(cause: &mut Finding, effects: &[Finding]) {
+    let clusters = effects.iter().filter_map(|effect| effect.cluster.clone()).unique().collect_vec();
+    let (described, others) = clusters.split_at(clusters.len().min(DESCRIBED_MAX));
+    let mut steps = Vec::new();
+    for effect in effects {
+        cause.severity = cause.severity.max(effect.severity);
+        if effect.cluster.as_ref().is_none_or(|cluster| described.contains(cluster)) {
+            cause.message += &format!(" So {}", effect.message);
+            steps.extend(Some(effect.next_step.as_str()).filter(|step| !step.is_empty()));
+        }
+    }
+    if !others.is_empty() {
+        cause.message += &also_affects(others);
+        steps.extend((!steps.is_empty()).then_some(SAME_FOR_THE_REST));
+    }
+    cause.next_step.extend(steps.iter().map(|step| format!("\n{step}")));
+    if clusters.len() > 1 {
+        cause.clusters = clusters;
+    }
+}
+
+fn also_affects(others: &[ClusterName]) -> String {
+    format!(" This also affects {}: {}.", count(others.len(), "other cluster"), short_list(others, PLACES_MAX))
 }
 
 /// Puts findings with the same key together, in the order of each first one. Those without a key stay alone.
@@ -66,12 +88,11 @@ fn joined_across_clusters(group: Vec<Finding>) -> Option<Finding> {
     if others.is_empty() {
         return Some(first);
     }
-    let number = count(others.len(), "other cluster");
-    first.message += &format!(" This also affects {number}: {}.", short_list(&others, PLACES_MAX));
+    first.message += &also_affects(&others);
     if steps.iter().any(|step| !step.is_empty()) {
         first.next_step += &format!("\nFor the other clusters:\n{}", steps.iter().take(PLACES_MAX).join("\n"));
         if others.len() > PLACES_MAX {
-            first.next_step += "\nDo the same for the rest. With -o json, the audit names all of them.";
+            first.next_step += &format!("\n{SAME_FOR_THE_REST}");
         }
     }
     let clusters = first.cluster.take().into_iter().chain(others).collect();

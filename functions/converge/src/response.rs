@@ -109,7 +109,8 @@ fn warnings(actual: &Actual, shell: &Shell) -> Vec<String> {
     if ours.state == "ERROR" {
         warnings.push(format!(
             "DLM had stopped the policy {}: {}. If the cause is still there, DLM will stop it again.",
-            ours.id, ours.status_message
+            ours.id,
+            ours.status_message.trim_end_matches('.')
         ));
     }
     if !others.is_empty() {

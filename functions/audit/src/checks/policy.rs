@@ -20,10 +20,11 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
         ),
         None => format!("The DLM policy \"{DLM_POLICY_DESCRIPTION}\" doesn't exist."),
         Some(policy) if policy.state == ENABLED => return None,
-        Some(policy) => format!(
-            "The DLM policy {} takes no snapshots, because its state is {}. {}",
-            policy.id, policy.state, policy.status_message
-        ),
+        Some(policy) => {
+            let why = policy.status_message.trim_end_matches('.');
+            let why = if why.is_empty() || why == policy.state { String::new() } else { format!(" {why}.") };
+            format!("The DLM policy {} takes no snapshots, because its state is {}.{why}", policy.id, policy.state)
+        }
     };
     let converge = context.shell.converge_and_apply();
     let next_step = if !account.duplicate_tags.is_empty() {

@@ -248,8 +248,8 @@ fn the_state_store_overrules_a_good_check() {
     }
 }
 
-#[test]
-fn one_failure_of_dlm_is_one_finding_for_all_clusters() {
+/// 300 clusters whose snapshots of today are missing.
+fn without_the_last_run() -> Account {
     let mut account = healthy("a");
     let volumes = std::mem::take(&mut account.volumes);
     account.snapshots.clear();
@@ -265,7 +265,26 @@ fn one_failure_of_dlm_is_one_finding_for_all_clusters() {
         }
         account.records.insert(name.as_str().into(), remembered.clone());
     }
+    account
+}
+
+#[test]
+fn a_disabled_policy_names_all_clusters_that_lack_snapshots() {
+    let mut account = without_the_last_run();
+    let policy = &mut account.policies.ours[0];
+    (policy.state, policy.status_message) = ("DISABLED".into(), "DISABLED".into());
     let audit = audit(&account, NOW);
+    assert_eq!(Vec::from_iter(audit.findings.iter().map(|finding| finding.clusters.len())), [300]);
+    for words in ["its state is DISABLED. So main/a of k000", "297 other clusters: k003, ", "Do the same for the rest"]
+    {
+        assert!(audit.text.contains(words), "{words}: {}", audit.text);
+    }
+    assert!(audit.text.lines().count() < 70, "{}", audit.text);
+}
+
+#[test]
+fn one_failure_of_dlm_is_one_finding_for_all_clusters() {
+    let audit = audit(&without_the_last_run(), NOW);
     assert_eq!(Vec::from_iter(audit.findings.iter().map(|finding| finding.clusters.len())), [300]);
     assert!(audit.text.starts_with("CRITICAL: snapshot missing for 300 clusters"), "{}", audit.text);
     assert_eq!(audit.text.matches("why DLM failed").count(), 1);
