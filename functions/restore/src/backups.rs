@@ -53,7 +53,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let backups = &catalog.backups;
     let plan = Event::new(Action::Plan, cluster);
     let set_aside = SetAside::find(&catalog.snapshots).text(&plan.request(context.shell));
-    let text = match set_aside {
+    let mut text = match set_aside {
         Some(text) if backups.all.is_empty() => {
             format!("{cluster} only has backups that a plan doesn't take by itself.\n{text}")
         }
@@ -65,6 +65,9 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         ),
     } + &locks::note(&locks, backups, cluster, context.shell)
         + &state_store_note(catalog.state_store.failure.as_ref());
+    for unchecked in catalog.state_store.unchecked() {
+        text += &format!("\n{}", unchecked.text(context.settings.is_local()));
+    }
     let locked_until = |backup: &Backup| Some(locks::lock_of(locks.as_ref().ok()?, backup)?.until);
     let newest = backups.all.iter().take(LISTED_MAX);
     Ok(BackupList {
