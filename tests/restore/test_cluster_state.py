@@ -148,6 +148,41 @@ def test_the_plan_says_that_the_quorum_is_lost(aws, are_blank):
     assert "has lost its quorum" in answer["text"] and "volumes still exist" not in answer["text"]
 
 
+def test_blank_volumes_after_a_restore_need_another_one(aws, cluster):
+    cluster.back_up()
+    aws.plan_and_restore({"cluster": NAME})
+    aws.advance(minutes=20)
+    cluster.lose_volumes()
+    cluster.update_by_kops()
+    aws.advance(minutes=10)
+    status = status_of(aws, cluster)
+    assert (status["stage"], status["cluster_state"]) == ("done", "no_quorum")
+    assert "Apply a new plan" in status["text"] and "terraform import" not in status["text"]
+
+
+def test_status_offers_no_plan_whose_volumes_have_changed(aws, cluster):
+    cluster.back_up()
+    planned = plan(aws, cluster)
+    failure = aws.fail("ec2", "DescribeVolumes", count=99, code="UnauthorizedOperation", status=403)
+    assert status_of(aws, cluster)["problem"] is None, "volumes that weren't seen haven't changed"
+    failure.count = 0
+    assert status_of(aws, cluster)["next_event"] == event_to_apply(planned)
+
+    cluster.lose_volumes()
+    cluster.update_by_kops()
+    status = status_of(aws, cluster)
+    assert (status["problem_type"], status["next_event"]) == ("PlanOutdated", None)
+    assert "Apply this plan" not in status["text"]
+
+
+def test_list_says_if_it_has_not_searched_the_backups_of_kops(aws, cluster):
+    cluster.back_up_by_kops(STORE)
+    assert "weren't searched" not in ask(aws, cluster, "list")["text"]
+    del aws.settings["STATE_STORE"]
+    assert re.search("weren't searched.*parameter StateStore", ask(aws, cluster, "list")["text"])
+    assert re.search("weren't searched.*--state", aws.command("list", NAME, "--local").stdout)
+
+
 @pytest.mark.parametrize("seed", range(16 if IS_THOROUGH else 1))
 def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
     """They don't share a record, and people kill and cancel both."""

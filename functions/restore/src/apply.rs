@@ -123,19 +123,21 @@ async fn check_backup(context: Context<'_>, plan: &Plan) -> Result<Option<OpenBa
 /// Checks that the members still have the same volumes, and that the control-plane nodes can be replaced.
 async fn check_cluster(aws: &Aws, plan: &Plan) -> Result<Inventory, Problem> {
     let inventory = Inventory::read(aws, plan.cluster()).await?;
-    if !has_same_volumes(plan, &inventory) {
-        return Err(outdated(plan, Outdated::OtherVolumes));
-    }
+    check_volumes(plan, &inventory)?;
     obstacles::check_control_plane(aws, plan, &inventory, |id| plan.has_volume(id)).await?;
     Ok(inventory)
 }
 
-/// Whether the members have the volumes that the plan knows. An unfinished restore may have added its own since.
-fn has_same_volumes(plan: &Plan, inventory: &Inventory) -> bool {
+/// Checks that the members have the volumes that the plan knows. An unfinished restore may have added its own since.
+pub fn check_volumes(plan: &Plan, inventory: &Inventory) -> Result<(), Problem> {
     let mut volumes = by_member(plan.cluster(), &inventory.volumes);
     volumes.retain(|key, _| plan.members.contains_key(key));
     let is_known = |volume: &Volume| plan.has_volume(&volume.id) || Origin::of(&volume.tags).is_some();
-    volumes.into_values().flatten().all(is_known) && plan.old_volumes().all(|id| inventory.volume(id).is_some())
+    if volumes.into_values().flatten().all(is_known) && plan.old_volumes().all(|id| inventory.volume(id).is_some()) {
+        Ok(())
+    } else {
+        Err(outdated(plan, Outdated::OtherVolumes))
+    }
 }
 
 fn outdated(plan: &Plan, why: Outdated) -> Problem {

@@ -327,8 +327,12 @@ async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     if restores.find(id).is_some() {
         status_in(context, event, &restores, id).await
     } else if let Some(plan) = plans.find(id) {
-        let outdated = apply::check_current(plan, &restores, now).err();
-        Ok(context.report(Action::Status).of_plan(plan, &context.look(cluster).await.0, outdated.as_ref()))
+        let (state, inventory) = context.look(cluster).await;
+        let mut outdated = apply::check_current(plan, &restores, now).err();
+        if outdated.is_none() && !matches!(state, ClusterState::Unknown(Uncertainty::Aws(_))) {
+            outdated = apply::check_volumes(plan, &inventory).err();
+        }
+        Ok(context.report(Action::Status).of_plan(plan, &state, outdated.as_ref()))
     } else {
         status_in(context, event, &records.drills(cluster).await?, id).await
     }

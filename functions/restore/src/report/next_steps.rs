@@ -2,10 +2,10 @@
 
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list};
-use etcd_backup_core::ids::BackupId;
+use etcd_backup_core::ids::{BackupId, MAIN};
 use etcd_backup_core::restore::{Action, Drift, Event, MovedVolume, Plan, Restore, Stage, SurvivingData};
 use etcd_backup_core::shell::{Shell, ShellCommand};
-use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::state::{ClusterState, Lack};
 
 /// The command that applies a plan, or resumes its restore.
 pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
@@ -45,8 +45,11 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     let is_in_use = state.is_some_and(|state| restore.is_in_use(state));
     let needs_restore = match state {
         Some(ClusterState::Lost | ClusterState::BetweenVolumes { .. }) => true,
-        // After a restore that is done, its warnings say what to look at.
-        Some(ClusterState::NoQuorum(_)) => restore.stage != Stage::Done,
+        // After a restore that is done, its warnings say why volumes aren't attached. Others need a restore.
+        Some(ClusterState::NoQuorum(down)) => {
+            let useless = down.values().filter(|lack| **lack != Lack::Detached).count();
+            restore.stage != Stage::Done || useless * 2 >= restore.plan.members_of(&MAIN.into()).count()
+        }
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,
         _ => false,
     };
