@@ -53,21 +53,22 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let backups = &catalog.backups;
     let plan = Event::new(Action::Plan, cluster);
     let set_aside = SetAside::find(&catalog.snapshots).text(&plan.request(context.shell));
-    let mut text = match set_aside {
+    let unchecked =
+        catalog.state_store.unchecked().iter().map(|one| one.text(context.settings.is_local())).collect_vec();
+    let unchecked_after = |gap: char| unchecked.iter().map(|text| format!("{gap}{text}")).join("");
+    let text = match set_aside {
         Some(text) if backups.all.is_empty() => {
-            format!("{cluster} only has backups that a plan doesn't take by itself.\n{text}")
+            format!("{cluster} only has backups that a plan doesn't take by itself.{}\n{text}", unchecked_after(' '))
         }
         text => format!(
-            "The backups of {cluster}, newest first:{}\nTo see what a restore would do:\n{}{}",
+            "The backups of {cluster}, newest first:{}{}\nTo see what a restore would do:\n{}{}",
             lines(backups, event, context.shell),
+            unchecked_after('\n'),
             plan.command(context.shell),
             text.map(|text| format!("\n{text}")).unwrap_or_default()
         ),
     } + &locks::note(&locks, backups, cluster, context.shell)
         + &state_store_note(catalog.state_store.failure.as_ref());
-    for unchecked in catalog.state_store.unchecked() {
-        text += &format!("\n{}", unchecked.text(context.settings.is_local()));
-    }
     let locked_until = |backup: &Backup| Some(locks::lock_of(locks.as_ref().ok()?, backup)?.until);
     let newest = backups.all.iter().take(LISTED_MAX);
     Ok(BackupList {

@@ -328,10 +328,11 @@ async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
         status_in(context, event, &restores, id).await
     } else if let Some(plan) = plans.find(id) {
         let (state, inventory) = context.look(cluster).await;
-        let mut outdated = apply::check_current(plan, &restores, now).err();
-        if outdated.is_none() && !matches!(state, ClusterState::Unknown(Uncertainty::Aws(_))) {
-            outdated = apply::check_volumes(plan, &inventory).err();
-        }
+        let outdated = apply::check_current(plan, &restores, now).err().or_else(|| match state {
+            // The volumes weren't read, or the steps for a deleted cluster come first.
+            ClusterState::Unknown(Uncertainty::Aws(_)) | ClusterState::Deleted(_) => None,
+            _ => apply::check_volumes(plan, &inventory).err(),
+        });
         Ok(context.report(Action::Status).of_plan(plan, &state, outdated.as_ref()))
     } else {
         status_in(context, event, &records.drills(cluster).await?, id).await
