@@ -45,7 +45,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     let is_in_use = state.is_some_and(|state| restore.is_in_use(state));
     let needs_restore = match state {
         Some(ClusterState::Lost | ClusterState::BetweenVolumes { .. }) => true,
-        // After a restore that is done, its warnings say why volumes aren't attached. Others need a restore.
+        // After a restore that is done, volumes that only aren't attached need no other one. Its warnings say why.
         Some(ClusterState::NoQuorum(down)) => {
             let useless = down.values().filter(|lack| **lack != Lack::Detached).count();
             restore.stage != Stage::Done || useless * 2 >= restore.plan.members_of(&MAIN.into()).count()
