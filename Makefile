@@ -6,8 +6,6 @@ SHELL := bash
 # cargo and pytest already use all cores.
 .NOTPARALLEL:
 
-# Always use the same packages and targets. Otherwise cargo may enable other features, and compile the SDKs again.
-CARGO_FLAGS := --locked --workspace --tests
 FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
 # A distribution's Python is built with optimizations, and needs a third less time than pyenv's.
@@ -22,17 +20,6 @@ unexport PYTHONDONTWRITEBYTECODE
 # telemetry, and needs a Region.
 SAM_ENVIRONMENT := SAM_CLI_TELEMETRY=0 AWS_DEFAULT_REGION=eu-west-2 PATH="$(CURDIR)/.venv-sam/bin:$$PATH"
 
-# These two compile the SDKs faster, unless you have a wrapper of your own, such as sccache.
-CONFIGURED_WRAPPER := $(shell grep -sE '^ *(build\.)?rustc-wrapper' "$${CARGO_HOME:-$$HOME/.cargo}"/config{,.toml})
-ifeq ($(origin RUSTC_WRAPPER)$(CARGO_BUILD_RUSTC_WRAPPER)$(CONFIGURED_WRAPPER),undefined)
-demo playground picture test reference: export RUSTC_WRAPPER := $(CURDIR)/.cargo/rustc-wrapper
-demo playground picture test reference: stale-sdks
-endif
-
-.PHONY: stale-sdks
-stale-sdks:
-	@python3 .cargo/trim_sdk.py
-
 .PHONY: help
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -41,27 +28,30 @@ help: ## List these targets
 demo: ## Lose a cluster's etcd and a namespace, and get both back, on an emulated AWS; no account needed
 playground: ## Do the same by hand, in a shell
 picture: ## Draw the README's picture, docs/restore.svg, from the output of a restore
-demo playground picture:
-	@cargo build --locked --workspace --bins & nice $(MAKE) --silent .venv/installed; wait $$!
+demo playground picture: .venv/installed
+	@echo "Building the programs. The first build takes some minutes, because it compiles AWS's SDKs."
+	@cargo build --locked
 	@PYTHONPATH=tests $(PYTHON) tests/demo/$@.py
 
-.PHONY: test
-test: ## Run the tests; the slowest ones only with ETCD_BACKUP_NO_SKIPS=1, as in CI
-	@# The largest crate only needs one core, so the Python packages can be installed meanwhile.
-	cargo build $(CARGO_FLAGS) --bins & nice $(MAKE) --no-print-directory .venv/installed .venv-sam/installed; wait $$!
-	cargo test $(CARGO_FLAGS) --quiet
+.PHONY: test test-all
+test: PYTEST_FLAGS := -m 'not exhaustive'
+test: ## Run the usual case of every feature
+test-all: ## Also run the long random and exhaustive tests
+test test-all: .venv/installed .venv-sam/installed
+	cargo build --locked --all-targets
+	cargo test --locked --quiet
 	@# One more process than cores, because tests also wait for real servers.
-	$(PYTHON) -m pytest -q -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal tests
+	$(PYTHON) -m pytest -q -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal $(PYTEST_FLAGS) tests
 
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part
-	cargo build --locked --release --workspace --bins
+	cargo build --locked --release
 	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tests/bench/bench.py $(ONLY)
 
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code, the template, and links in the documentation
 	cargo fmt --all --check
-	cargo clippy $(CARGO_FLAGS) --bins -- -D warnings
+	cargo clippy --locked --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --workspace --document-private-items
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
@@ -70,7 +60,7 @@ lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code,
 
 .PHONY: reference
 reference: ## Write the help of the command to docs/reference.md
-	cargo build $(CARGO_FLAGS) --bins
+	cargo build --locked
 	{ sed '/^<!-- Begin of/q' docs/reference.md; target/debug/etcd-backup help-markdown; \
 	  sed -n '/^<!-- End of/,$$p' docs/reference.md; } > target/reference.md
 	mv target/reference.md docs/reference.md

@@ -1,18 +1,18 @@
 //! EC2: volumes and snapshots.
 
-mod snapshot_pages;
-
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_sdk_ec2::operation::create_volume::builders::CreateVolumeFluentBuilder;
+use aws_sdk_ec2::operation::describe_snapshots::builders::DescribeSnapshotsFluentBuilder;
 use aws_sdk_ec2::types;
 use aws_sdk_ec2::types::VolumeState::{Deleted, Deleting};
 use aws_smithy_types::DateTime;
 use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, Tags};
-use etcd_backup_core::cluster::{Attachment, Encryption, Snapshot, Volume, VolumeKind, VolumeState};
+use etcd_backup_core::cluster::{Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
 use etcd_backup_core::restore::{Creation, NewVolume};
@@ -107,7 +107,7 @@ pub async fn volumes(aws: &Aws, filter: Filter) -> Result<Vec<Volume>, AwsError>
 /// issue 699). This is better if most of them match.
 pub async fn snapshots(aws: &Aws, filter: Filter, page_size: Option<i32>) -> Result<Vec<Snapshot>, AwsError> {
     let describe = aws.ec2().describe_snapshots().filters(sdk_filter(filter));
-    snapshot_pages::read_all(describe.owner_ids("self").set_max_results(page_size)).await
+    read_snapshots(describe.owner_ids("self").set_max_results(page_size)).await
 }
 
 /// The snapshots with these IDs, from any account. IDs that don't exist are ignored.
@@ -117,7 +117,20 @@ pub async fn snapshots_by_id(aws: &Aws, ids: &[SnapshotId]) -> Result<Vec<Snapsh
     }
     let ids = ids.iter().map(SnapshotId::to_string).collect();
     let filter = sdk_filter(("snapshot-id".to_owned(), ids));
-    snapshot_pages::read_all(aws.ec2().describe_snapshots().filters(filter)).await
+    read_snapshots(aws.ec2().describe_snapshots().filters(filter)).await
+}
+
+async fn read_snapshots(describe: DescribeSnapshotsFluentBuilder) -> Result<Vec<Snapshot>, AwsError> {
+    const OPERATION: &str = "ec2:DescribeSnapshots";
+    let mut snapshots = Vec::new();
+    let mut known_tags = HashSet::new();
+    let mut pages = describe.into_paginator().send();
+    while let Some(page) = pages.next().await {
+        for snapshot in page.map_err(aws_error(OPERATION))?.snapshots() {
+            snapshots.push(read_snapshot(snapshot, &mut known_tags).ok_or_else(|| incomplete(OPERATION))?);
+        }
+    }
+    Ok(snapshots)
 }
 
 /// Starts a snapshot of a volume.
@@ -349,5 +362,27 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
             })
         }),
         tags: read_tags(volume.tags()),
+    })
+}
+
+/// The snapshots of a volume usually have the same tags. They share them through `known_tags`, to save memory.
+fn read_snapshot(snapshot: &types::Snapshot, known_tags: &mut HashSet<Arc<Tags>>) -> Option<Snapshot> {
+    let tags = Arc::new(read_tags(snapshot.tags()));
+    let tags = known_tags.get(&tags).cloned().unwrap_or(tags);
+    known_tags.insert(Arc::clone(&tags));
+    let is_archived = snapshot.storage_tier() == Some(&types::StorageTier::Archive);
+    Some(Snapshot {
+        id: snapshot.snapshot_id()?.into(),
+        volume_id: snapshot.volume_id()?.into(),
+        state: match snapshot.state()? {
+            types::SnapshotState::Pending => SnapshotState::Pending,
+            types::SnapshotState::Completed if !is_archived => SnapshotState::Completed,
+            types::SnapshotState::Error => SnapshotState::Error,
+            _ => SnapshotState::Archived,
+        },
+        started: timestamp(snapshot.start_time()?)?,
+        size_gib: snapshot.volume_size()?,
+        encryption: read_encryption(snapshot.encrypted(), snapshot.kms_key_id()),
+        tags,
     })
 }
