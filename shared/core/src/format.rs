@@ -11,6 +11,11 @@ pub const NO_KOPS: &str = "nobody may run kops update cluster, kops reconcile cl
 /// How many characters of a text from outside a message shows.
 const SHOWN_MAX: usize = 1000;
 
+/// The last line of a message, which says where to read more.
+pub fn more(topic: &str) -> String {
+    format!("More: etcd-backup explain {topic}")
+}
+
 /// `a, b, c`
 pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     items.into_iter().join(", ")
