@@ -58,12 +58,10 @@ lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code,
 	$(SAM_ENVIRONMENT) sam validate --lint
 	$(PYTHON) tests/docs/links.py
 
-.PHONY: reference
-reference: ## Write the help of the command to docs/reference.md
+.PHONY: docs
+docs: .venv/installed ## Write the real output of the commands to the pages
 	cargo build --locked
-	{ sed '/^<!-- Begin of/q' docs/reference.md; target/debug/etcd-backup help-markdown; \
-	  sed -n '/^<!-- End of/,$$p' docs/reference.md; } > target/reference.md
-	mv target/reference.md docs/reference.md
+	UPDATE_SNAPSHOTS=1 $(PYTHON) -m pytest -q -rs tests/docs/test_output.py
 
 .PHONY: package
 package: .venv-sam/installed ## Build the stack's archive and the command for Linux on x86-64, in dist/

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from datetime import timedelta
 
 import pytest
@@ -12,7 +11,6 @@ from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.restore_helpers import apply
-from harness.shell import blocks, run_with_real_cli
 
 
 @pytest.fixture
@@ -422,23 +420,6 @@ def test_the_printed_command_deletes_a_second_policy(aws):
     assert [policy["PolicyId"] for policy in aws.boto("dlm").get_lifecycle_policies()["Policies"]] == [ours["PolicyId"]]
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
-def test_the_commands_on_the_page_on_costs_find_and_delete_what_is_left(aws):
-    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
-    aws.invoke("converge", {})
-    aws.advance(hours=2)
-    old = cluster.volumes["main/a"]
-    [root] = aws.ec2.volumes.keys() - {old}
-    aws.plan_and_restore({"cluster": cluster.name})
-    pasted = [block.replace("vol-0123456789abcdef0", old) for block in blocks("docs/security-and-costs.md")]
-    replaced, _, written, without_volume = [run_with_real_cli(block, aws.environment_of("person")) for block in pasted]
-    assert replaced.split() == [old, "1", cluster.name]
-    assert old not in aws.ec2.volumes and not snapshots_of(aws, old, since="")
-    assert written.count(cluster.name) == 1
-    assert without_volume.split() == [root]
-
-
 def test_the_snapshots_of_the_root_volume_of_a_replaced_control_plane_node_are_counted(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     [root] = aws.ec2.volumes.keys() - {*cluster.volumes.values()}
@@ -450,7 +431,7 @@ def test_the_snapshots_of_the_root_volume_of_a_replaced_control_plane_node_are_c
 
 
 def test_the_target_tags_on_the_page_on_costs_leave_root_volumes_alone(aws):
-    [tags] = re.findall(r"^'TargetTags=(.*)'$", (ROOT / "docs/security-and-costs.md").read_text(), re.MULTILINE)
+    [tags] = re.findall(r"^k8s.io/etcd/main=.*", (ROOT / "docs/guides/costs.md").read_text(), re.MULTILINE)
     aws.settings["TARGET_TAGS"] = tags
     cluster = aws.cluster()
     aws.invoke("converge", {})

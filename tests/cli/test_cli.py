@@ -145,7 +145,7 @@ def test_a_person_who_has_prepared_nothing_gets_a_lost_cluster_back(aws, cluster
 def test_the_output_of_each_command(aws, cluster, has_stack):
     """The person has only the permissions that the documentation asks for."""
     aws.has_stack = has_stack
-    policies = [json.loads(block) for block in blocks("docs/security-and-costs.md", "Run without a stack", "json")]
+    policies = [json.loads(block) for block in blocks("docs/guides/security.md", "Run without a stack", "json")]
     permissions = aws.allow("etcd-backup", [ONLY_INVOKE] if has_stack else policies)
     runs = [
         run(aws, line, code) for line, code in [("audit", 3 * has_stack), (f"status {NAME}", 1), (f"backup {NAME}", 0)]

@@ -27,7 +27,7 @@ from scene import CLUSTER, EARLIER, STORE, Scene, wrapped
 WELCOME = f"""\
 This shell has an emulated AWS account with the kops cluster {CLUSTER}
 and three days of backups. Nothing is deployed. The command etcd-backup is real,
-and can't reach the real AWS. Practise docs/runbook.md, or try these:
+and can't reach the real AWS. Practise docs/runbooks/lost-cluster.md, or try these:
 
   lose-volumes      deletes all etcd volumes. Then restore the cluster
   delete-namespace  deletes the namespace blog, and says what to do next

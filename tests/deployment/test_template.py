@@ -29,7 +29,7 @@ TRUST_IN_EC2 = json.dumps(
         "Statement": [{"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"Service": "ec2.amazonaws.com"}}],
     }
 )
-DEPLOY = "docs/deploy.md"
+DEPLOY = "docs/guides/deploy.md"
 STATE_STORE = "my-kops-state"
 FUNCTIONS = ["converge", "audit", "restore"]
 
@@ -428,17 +428,17 @@ def paste(cloudformation: CloudFormation, tmp_path: Path) -> Callable[..., str]:
 
 
 def test_the_commands_in_the_documentation_create_update_and_remove_a_stack(cloudformation, paste, tmp_path):
-    paste(*blocks(DEPLOY, "Deploy with CloudFormation"))
+    paste(*blocks(DEPLOY, "Get the archive"), *blocks(DEPLOY, "Deploy with CloudFormation"))
     assert cloudformation.settings()["audit"]["STATE_STORE"] == "s3://my-kops-state"
 
-    update, _, remove = blocks(DEPLOY, "Update and remove")
+    update, _ = blocks(DEPLOY, "Update the stack")
     write_next_release(tmp_path / "etcd-backup")
     paste("cd etcd-backup\n", update)
     [stack] = cloudformation.boto("cloudformation").describe_stacks()["Stacks"]
     assert stack["StackStatus"] == "UPDATE_COMPLETE"
     assert {"ParameterKey": "StateStore", "ParameterValue": "s3://my-kops-state"} in stack["Parameters"]
 
-    paste(remove)
+    paste(*blocks("docs/guides/uninstall.md", "1. Delete the stack"))
     assert cloudformation.settings() == {}
 
 
@@ -447,7 +447,7 @@ def test_the_commands_in_the_documentation_create_and_update_a_stack_set(cloudfo
     organizations, stack_sets = cloudformation.boto("organizations"), cloudformation.boto("cloudformation")
     organizations.create_organization(FeatureSet="ALL")
     account = organizations.create_account(AccountName="staging", Email="aws@mycompany.tld")["CreateAccountStatus"]
-    unpack = blocks(DEPLOY, "Deploy with CloudFormation")[0]
+    [unpack] = blocks(DEPLOY, "Get the archive")
     paste(unpack, "".join(blocks(DEPLOY, "Deploy to several accounts")).replace("222222222222", account["AccountId"]))
     stacks = stack_sets.list_stack_instances(StackSetName="etcd-backup")["Summaries"]
     assert account["AccountId"] in [stack["Account"] for stack in stacks]
@@ -456,7 +456,7 @@ def test_the_commands_in_the_documentation_create_and_update_a_stack_set(cloudfo
 
     before = stack_sets.describe_stack_set(StackSetName="etcd-backup")["StackSet"]
     write_next_release(tmp_path / "etcd-backup")
-    paste("cd etcd-backup\n", blocks(DEPLOY, "Update and remove")[1])
+    paste("cd etcd-backup\n", blocks(DEPLOY, "Update the stack")[1])
     after = stack_sets.describe_stack_set(StackSetName="etcd-backup")["StackSet"]
     assert "The next release" in after["TemplateBody"]
     assert after["Parameters"] == before["Parameters"]

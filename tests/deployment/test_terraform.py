@@ -1,4 +1,4 @@
-"""Follows docs/migrate-from-terraform.md with the real Terraform and its AWS provider."""
+"""Follows docs/guides/migrate-from-terraform.md with the real Terraform and its AWS provider."""
 
 import copy
 
@@ -21,7 +21,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     assert "retain_rule.count: 7 → 14" in plan["text"]
     terraform("plan", "-detailed-exitcode")
 
-    [hand_over] = blocks("docs/migrate-from-terraform.md", "3. Hand over the resources")
+    [hand_over] = blocks("docs/guides/migrate-from-terraform.md", "4. Hand over the resources")
     printed = run_bash(aws, f"cd {tmp_path}\n{hand_over}")
     assert "retain_rule.count: 7 → 14" in printed and [*aws.policies] == [policy.id]
     (tmp_path / "backup.tf").unlink()

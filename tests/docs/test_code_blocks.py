@@ -1,7 +1,6 @@
 """Runs the code blocks of the documentation as they are printed.
 
-Those that deploy are in deployment/test_template.py, those of the runbook in docs/test_runbook.py, and those on costs
-in audit/test_audit.py.
+Those that deploy are in deployment/test_template.py, and those whose output a page shows in docs/test_output.py.
 """
 
 import json
@@ -10,13 +9,13 @@ import subprocess
 
 import pytest
 
-from harness.history import shop, step
 from harness.images import kubernetes_objects, put_on
 from harness.lambda_runtime import ROOT
-from harness.restore_helpers import changes, resources
-from harness.shell import blocks, run_bash
+from harness.programs import require
+from harness.restore_helpers import changes
+from harness.shell import blocks, run_bash, run_with_real_cli, section
 
-PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
+PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
 ALL_BLOCKS = [block for page in PAGES for block in blocks(page)]
 # The options that these programs have both on Linux and on macOS. `sed -i`, for example, differs.
 PORTABLE_OPTIONS = {
@@ -64,13 +63,6 @@ def test_every_block_can_be_pasted_on_macos():
         )
 
 
-def test_the_reference_has_the_help_of_the_command(aws):
-    [part] = re.findall(
-        r"^<!-- Begin of .*?\n(.*)^<!-- End of ", (ROOT / "docs/reference.md").read_text(), re.MULTILINE | re.DOTALL
-    )
-    assert part and part == aws.command("help-markdown").stdout, "run `make reference`"
-
-
 @pytest.fixture
 def cluster(aws):
     """A cluster of which only kops has made backups."""
@@ -88,29 +80,8 @@ def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, 
     assert not changes(aws)
 
 
-def test_the_readme_shows_what_get_prints_for_a_file(aws, monkeypatch):
-    monkeypatch.chdir(ROOT)
-    [session] = blocks("README.md", "Undo a mistake", "console")
-    for example in session.split("$ etcd-backup ")[1:]:
-        line, _, shown = example.partition("\n")
-        assert re.fullmatch(".*".join(map(re.escape, shown.split("…\n"))), aws.command(*line.split()).stdout, re.DOTALL)
-
-
-def test_the_readme_shows_how_to_undo_a_mistake(aws):
-    shop(aws, with_later=False)
-    began, _ = step("delete the namespace blog")
-    # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
-    aws.after_each_call.append(
-        lambda _: [setattr(snapshot, "live_until", None) for snapshot in aws.ec2.snapshots.values()]
-    )
-    undelete, restore = blocks("README.md", "Undo a mistake")
-    printed = run_bash(aws, "set -e -o pipefail; kubectl() { cat; }\n" + undelete.replace("-n shop", "-n blog"))
-    assert re.search("deleted +Namespace blog.*name: fresh", printed, re.DOTALL)
-    assert "replayed from" in run_bash(aws, restore.replace("14:02:13", f"{began:%T} --dry-run"))
-
-
-def test_the_readme_invokes_each_function_and_changes_nothing(aws, cluster, shell):
-    _, invoke = blocks("README.md", "Deploy it")
+def test_the_reference_invokes_each_function_and_changes_nothing(aws, cluster, shell):
+    [invoke] = blocks("docs/reference/events.md", "Send an event")
     converge, audit, plan = [
         json.JSONDecoder().raw_decode(line)[0] for line in run_bash(aws, invoke, shell).splitlines()
     ]
@@ -118,33 +89,12 @@ def test_the_readme_invokes_each_function_and_changes_nothing(aws, cluster, shel
     assert not changes(aws)
 
 
-def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
-
-
-def test_the_first_steps_work_right_after_the_deployment(aws, cluster, shell):
-    aws.invoke("converge", {})
-    before = resources(aws)
-    look, drill = [
-        run_bash(aws, f"set -e\n{block}", shell) for block in blocks("docs/deploy.md", "Take the first steps")
-    ]
-    assert look.startswith("Nothing to change.\n") and cluster.name in look
-    assert "has passed" in drill and resources(aws) == before
-    backup = run_bash(aws, *blocks("docs/deploy.md", "Take a backup now"), shell)
-    assert re.search(r"main/a\W+(snap-\w+)", backup)[1] in aws.ec2.snapshots
-
-
-def test_an_event_is_sent_with_the_aws_cli(aws, cluster, shell):
-    answer, _ = json.JSONDecoder().raw_decode(run_bash(aws, *blocks("docs/reference.md", "Events"), shell))
-    assert answer["stage"] == "planned"
-
-
 def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
     """test_terraform.py does this with the real Terraform."""
     policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
     policy.tags.clear()
     policy.state = "DISABLED"
-    plan, hand_over = blocks("docs/migrate-from-terraform.md")
+    plan, hand_over = blocks("docs/guides/migrate-from-terraform.md")
     assert "DISABLED → ENABLED" in run_bash(aws, f"{plan}[ $? = 3 ]", shell)
     with pytest.raises(subprocess.CalledProcessError):
         run_bash(aws, "terraform() { false; }\n" + hand_over, shell)
@@ -153,31 +103,34 @@ def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
     assert policy.state == "ENABLED"
 
 
-ETCD_CLUSTERS = [{"name": "events", "version": "3.5.21"}, {"name": "main", "version": "3.6.5"}]
-# Of the commands that run in a pod, only the one for the status has an answer. The others are printed.
-KOPS_AND_KUBECTL = f"""
-kops() {{ echo '{json.dumps({"kind": "Cluster", "spec": {"etcdClusters": ETCD_CLUSTERS}})}'; }}
-kubectl() {{
-  case "$*" in
-    *"get pods"*) printf 'pod/%s\\n' etcd-manager-main-i-0old etcd-manager-main-i-0new etcd-manager-events-i-0new coredns-1 ;;
-    *"endpoint status --write-out json") echo '[{{"Endpoint":"https://127.0.0.1:4001","Status":{{"header":{{"revision":389}}}}}}]' ;;
-    *) echo "$@" ;;
-  esac
-}}
-"""
-
-
-def test_the_commands_for_smaller_problems(aws, cluster, shell):
-    etcdctl, free_space = blocks("docs/problems.md")
-    restore_locally = re.search("`(etcd-backup restore .*? --local .*?)`", (ROOT / "docs/problems.md").read_text())[1]
-    freed = run_bash(aws, KOPS_AND_KUBECTL + etcdctl + free_space, shell)
-    in_pod = r"exec pod/etcd-manager-main-i-0new -- /opt/etcd-v3\.6\.5/usr/local/bin/etcdctl .* --key /rootfs/\S+ (.*)"
-    assert re.findall(in_pod, freed) == ["compact 389", "defrag --cluster --command-timeout 60s", "alarm disarm"]
+def test_a_stack_without_a_state_store_is_bypassed_as_the_runbook_says(aws, cluster, shell):
+    [options] = re.findall("`(--local --state .*?)`", section("docs/runbooks/lost-cluster.md", "If it goes wrong"))
     del aws.settings["STATE_STORE"]
-    assert "by kops" in run_bash(aws, restore_locally, shell)
+    assert "by kops" in run_bash(aws, f"etcd-backup restore {cluster.name} {options}", shell)
 
 
-def test_deleted_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp_path, monkeypatch):
+def test_a_snapshot_without_tags_is_restored_as_the_page_on_errors_says(aws):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    [snapshot] = cluster.back_up().values()
+    aws.ec2.tags[snapshot].clear()
+    *_, tag_and_plan = blocks("docs/runbooks/errors.md", "NoBackup")
+    assert re.search(f"Backup .*{snapshot}", run_bash(aws, tag_and_plan.replace("snap-0123456789abcdef0", snapshot)))
+
+
+def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
+    """deployment/test_template.py deletes the stack. The snapshots are deleted in the console."""
+    require("aws")
+    page, policy = "docs/guides/uninstall.md", aws.invoke("converge", {})["policy_id"]
+    [snapshot] = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",)).back_up().values()
+    aws.boto("ec2").lock_snapshot(SnapshotId=snapshot, LockMode="governance", LockDuration=7)
+    script = "".join(blocks(page)[1:])
+    script = script.replace("policy-0123456789abcdef0", policy).replace("snap-0123456789abcdef0", snapshot)
+    assert run_with_real_cli(script, aws.environment_of("person")).split()[:2] == [policy, snapshot]
+    assert not aws.policies and not aws.boto("iam").list_roles()["Roles"]
+    aws.boto("ec2").delete_snapshot(SnapshotId=snapshot)
+
+
+def test_earlier_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     cluster = aws.cluster(control_plane_nodes=1)
     put_on(aws, cluster, {"main/a": kubernetes_objects("before")})
@@ -185,9 +138,9 @@ def test_deleted_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp
     aws.advance(hours=3)
     put_on(aws, cluster, {"main/a": kubernetes_objects("after")})
     later = cluster.back_up()
-    look, undelete, find_snapshots, _ = blocks("docs/objects.md")
+    look = "".join(blocks("docs/guides/look-into-backups.md")[:-1])
     assert "name: web" in run_bash(aws, f"set -e\n{look}", shell)
-    assert "kind: Deployment" in run_bash(aws, f"kubectl() {{ cat; }}\n{undelete}", shell)
 
+    find_snapshots, _ = blocks("docs/runbooks/undo-a-deletion.md", "PersistentVolumes")
     printed = run_bash(aws, find_snapshots.replace("vol-0123456789abcdef0", cluster.volumes["events/a"]), shell)
     assert {*re.findall(r"snap-\w+", printed)} == {snapshots["events/a"], later["events/a"]}

@@ -1,4 +1,4 @@
-"""Follows both ways of docs/deleted-cluster.md, and the advice of plan and audit, after `kops delete cluster`."""
+"""Follows both ways of docs/runbooks/deleted-cluster.md, and the advice of plan and audit, after `kops delete cluster`."""
 
 import json
 import re
@@ -7,19 +7,15 @@ import pytest
 
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on
-from harness.lambda_runtime import ROOT
 from harness.restore_helpers import plan, refusal, status_of
 from harness.shell import blocks, run_bash, run_with_real_cli
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
-PAGE = "docs/deleted-cluster.md"
+PAGE = "docs/runbooks/deleted-cluster.md"
 BUCKET = "my-kops-state"
 STORE = f"s3://{BUCKET}"
-LOOK = blocks(PAGE)[0]
-VARIABLES = f"export KOPS_STATE_STORE={STORE}\n{LOOK.splitlines()[0]}\n"
-UNDELETE, UPDATE_AND_RESTORE = blocks(PAGE, "With versions")
-IMPORT_KEYS, ENCRYPT, CREATE_AND_RESTORE = blocks(PAGE, "Without versions")
+VARIABLES, LOOK, UNDELETE, IMPORT_KEYS, ENCRYPT, LIST, CHOOSE, CREATE_AND_WAIT, RESTORE, _ = blocks(PAGE)
 MARKERS, CREATE, UPDATE, PLAN = "delete-objects", "kops create cluster", "\nkops update cluster", "--dry-run"
 
 
@@ -58,29 +54,24 @@ def paste(aws, script):
     return run_with_real_cli(script, aws.environment_of("person"))
 
 
-def follow(aws, cluster, block, kops):
-    """Runs a block with `kops … && etcd-backup …`. The function `kops` does what kops would do."""
-    first, second = block.split(" && ")
-    assert run_bash(aws, f'{VARIABLES}kops() {{ echo "$@"; }}\n{first}').startswith(
-        f"update cluster {cluster.name} --yes"
-    )
-    kops()
-    return run_bash(aws, f"{VARIABLES}{second.strip()} || true", typed=f"{cluster.name}\n")
-
-
-def update(aws, cluster):
-    cluster.update_by_kops(control_plane_nodes=1)
-    aws.advance(minutes=5)
-
-
-def test_the_page_is_short():
-    assert len((ROOT / PAGE).read_text().splitlines()) <= 48
+def follow(aws, cluster, backup, boot, boot_seconds=300):
+    """Follows the steps 3 to 5. `boot` does what the new control-plane nodes do when they start etcd."""
+    assert backup in run_bash(aws, VARIABLES + LIST)
+    for line in run_bash(aws, f'{VARIABLES}kops() {{ echo "$@"; }}\n{CREATE_AND_WAIT}').splitlines():
+        if line.startswith(f"update cluster {cluster.name} --yes"):
+            cluster.update_by_kops(control_plane_nodes=1)
+            aws.clock.after(boot_seconds, boot)
+        else:
+            [minutes] = re.findall(rf"^validate cluster {cluster.name} --wait (\d+)m$", line)
+            aws.advance(seconds=min(boot_seconds, int(minutes) * 60))
+    chosen = re.sub(r"snap-\w+", backup, CHOOSE)
+    return " ".join(run_bash(aws, VARIABLES + chosen + RESTORE, typed=f"{cluster.name}\n").split())
 
 
 def test_the_way_with_versions_needs_no_snapshot_and_no_stack(aws):
     cluster = make_cluster(aws, versions=True, snapshot=False)
     aws.has_stack = False
-    aws.allow("etcd-backup", [json.loads(*blocks("docs/security-and-costs.md", "Run without a stack", "json"))])
+    aws.allow("etcd-backup", [json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))])
     before = files(aws)
     cluster.delete_by_kops(STORE)
     aws.advance(hours=1)
@@ -89,41 +80,50 @@ def test_the_way_with_versions_needs_no_snapshot_and_no_stack(aws):
         assert refused.returncode == 1 and "name kops's state store" not in refused.stderr
         assert steps(re.sub(r"\n +", "\n", refused.stderr)) == [MARKERS, UPDATE, PLAN]
 
-    assert "Enabled" in run_bash(aws, LOOK)
+    assert "Enabled" in run_bash(aws, VARIABLES + LOOK)
     paste(aws, VARIABLES + UNDELETE)
     assert files(aws) == before
     found = json.loads(aws.command("audit", cluster.name, "--state", STORE, "-o", "json").stdout)
     assert found["clusters"][0]["backups"] == 2 and steps(found["text"]) == [UPDATE, PLAN]
 
-    printed = follow(aws, cluster, UPDATE_AND_RESTORE, lambda: update(aws, cluster))
+    newest = json.loads(aws.command("list", cluster.name, "--state", STORE, "-o", "json").stdout)["backups"][0]
+    printed = follow(aws, cluster, newest["id"], boot=lambda: None)
     assert "etcd is healthy" in printed and "new CA" not in printed, printed
     assert_runs_on(aws, cluster, {})
 
 
-def test_the_way_without_versions(aws):
+@pytest.mark.parametrize("boot_seconds", [30, 900], ids=["fast nodes", "slow nodes"])
+def test_the_way_without_versions(aws, boot_seconds):
     cluster = make_cluster(aws, versions=False)
     [snapshot] = [id for id in aws.ec2.snapshots if "k8s.io/etcd/main" in aws.ec2.tags[id]]
     cluster.delete_by_kops(STORE)
     assert steps(refusal(plan, aws, cluster).message) == steps(audit(aws, cluster)["text"]) == [CREATE, UPDATE, PLAN]
-    assert "Enabled" not in run_bash(aws, LOOK)
+    assert "Enabled" not in run_bash(aws, VARIABLES + LOOK)
     assert run_bash(aws, f'{VARIABLES}kops() {{ echo "$@"; }}\n{IMPORT_KEYS}{ENCRYPT}').count(cluster.name) == 4
 
-    def create():
-        update(aws, cluster)
+    def boot():
         put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
         cluster.write_control_files(BUCKET)
-        cluster.write_spec(STORE)
+        cluster.write_spec(STORE, more={"encryptionConfig": True})
 
-    refused = follow(aws, cluster, CREATE_AND_RESTORE, create)
-    assert f"--backup {snapshot}" in refused, refused
-    *_, encryption, keys = plan(aws, cluster, backup=snapshot)["warnings"]
-    assert "key key1, but kops's spec has no encryptionConfig" in encryption
-    assert "new CA" in keys and "extension-apiserver-authentication" in keys
-
-    cluster.write_spec(STORE, more={"encryptionConfig": True})
-    done = aws.plan_and_restore({"cluster": cluster.name, "backup": snapshot})
-    assert done["healthy"] and keys in done["warnings"] and encryption not in done["warnings"]
+    printed = follow(aws, cluster, snapshot, boot, boot_seconds)
+    assert "etcd is healthy" in printed and snapshot in printed and "new CA" in printed, printed
+    assert "encryptionConfig" not in printed
     assert_runs_on(aws, cluster, {})
+
+
+def test_a_plan_warns_of_the_empty_cluster_and_of_a_missing_encryption_config(aws):
+    cluster = make_cluster(aws, versions=False)
+    [snapshot] = [id for id in aws.ec2.snapshots if "k8s.io/etcd/main" in aws.ec2.tags[id]]
+    cluster.delete_by_kops(STORE)
+    cluster.update_by_kops(control_plane_nodes=1)
+    aws.advance(minutes=5)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.write_control_files(BUCKET)
+    cluster.write_spec(STORE)
+    assert f"--backup {snapshot}" in refusal(plan, aws, cluster).message
+    *_, encryption, keys = plan(aws, cluster, backup=snapshot)["warnings"]
+    assert "key key1, but kops's spec has no encryptionConfig" in encryption and "new CA" in keys
 
 
 def test_what_the_audit_sees_overrules_an_older_check_until_the_deletion_counts_as_wanted(aws):

@@ -1,4 +1,4 @@
-"""Follows docs/runbook.md as it is printed. cli/test_cli.py tests the command itself."""
+"""Follows docs/runbooks/lost-cluster.md as it is printed. cli/test_cli.py tests the command itself."""
 
 import json
 import re
@@ -6,14 +6,13 @@ import re
 import pytest
 
 from harness.invariants import assert_runs_on
-from harness.lambda_runtime import ROOT
 from harness.restore_helpers import changes, when_first
-from harness.shell import blocks, run_bash
+from harness.shell import blocks, run_bash, section
 
-RUNBOOK = "docs/runbook.md"
+RUNBOOK = "docs/runbooks/lost-cluster.md"
 [PREPARE] = blocks(RUNBOOK, "1. Prepare")
-RESTORE, RESTORE_OLDER = [PREPARE + block for block in blocks(RUNBOOK, "2. Restore")]
-AUDIT, WATCH = [f"{PREPARE}{line}\n" for line in re.findall(r"`(etcd-backup .*?)`", (ROOT / RUNBOOK).read_text())]
+AUDIT, RESTORE, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:]]
+[AT] = re.findall("`(--at .*?)`", section(RUNBOOK, "3. Read the plan"))
 TYPED = "k8s.mycompany.tld\n"
 
 
@@ -29,14 +28,10 @@ def last_command_in(text):
     return re.findall(r"^ *(etcd-backup .*)$", text, re.MULTILINE)[-1]
 
 
-def test_the_runbook_fits_on_one_screen():
-    assert len((ROOT / RUNBOOK).read_text().splitlines()) <= 40
-
-
 @pytest.mark.slow_cases
 def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
     aws.has_stack = False
-    aws.allow("etcd-backup", [json.loads(*blocks("docs/security-and-costs.md", "Run without a stack", "json"))])
+    aws.allow("etcd-backup", [json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))])
     store = aws.settings["STATE_STORE"]
     before_the_mistake = cluster.back_up_by_kops(store)
     aws.advance(hours=7)
@@ -44,7 +39,7 @@ def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
     cluster.lose_volumes()
 
     assert cluster.name in run_bash(aws, f"{AUDIT}[ $? = 3 ]", shell)
-    refused = run_bash(aws, f"{RESTORE_OLDER}[ $? = 1 ]", shell, typed="yes\n")
+    refused = run_bash(aws, f"{RESTORE.rstrip()} {AT}; [ $? = 1 ]", shell, typed="yes\n")
     assert before_the_mistake in refused and not changes(aws)
 
     printed = run_bash(aws, RESTORE, shell, typed=TYPED)

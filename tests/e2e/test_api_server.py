@@ -499,7 +499,8 @@ def test_an_object_in_a_version_that_is_no_longer_served_is_left_out(k8s):
 
 
 def test_the_commands_for_a_claim_and_its_volume(k8s):
-    [annotate] = re.findall(r"^kubectl .* annotate pvc .*$", (ROOT / "docs/objects.md").read_text(), re.MULTILINE)
+    page = (ROOT / "docs/runbooks/undo-a-deletion.md").read_text()
+    [annotate] = re.findall(r"^kubectl .* annotate pvc .*$", page, re.MULTILINE)
     phase = ("-n bank pvc my-claim", "{.status.phase}")
     k8s.apply(new("v1 Namespace", "bank"), volume("data", "Retain"), claim("my-claim", "bank", volumeName="data"))
     k8s.wait_until(*phase, "Bound")

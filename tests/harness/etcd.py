@@ -9,7 +9,7 @@ import socket
 import subprocess
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ ALL = {"key": "AA==", "range_end": "AA=="}
 class Member:
     """A member of etcd on this machine. Its peers have the names that they have in a kops cluster."""
 
-    def __init__(self, name: str, data: Path, port: int, proxy: str = "") -> None:
+    def __init__(self, name: str, data: Path, port: int, proxy: str = "", options: Sequence[str] = ()) -> None:
         self.name, self.data, self.port = name, data, port
         client, peer = f"http://127.0.0.1:{port}", f"https://127.0.0.1:{port + 1}"
         command = [
@@ -35,7 +35,7 @@ class Member:
             "error",
         ]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client, "--listen-peer-urls", peer]
-        command += ["--initial-advertise-peer-urls", peer, "--initial-cluster", f"{name}={peer}"]
+        command += ["--initial-advertise-peer-urls", peer, "--initial-cluster", f"{name}={peer}", *options]
         self._process = subprocess.Popen(command, env={"HTTPS_PROXY": proxy}, stderr=subprocess.DEVNULL)
 
     def call(self, path: str, request: dict[str, Any]) -> Any:

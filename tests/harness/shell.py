@@ -46,11 +46,16 @@ etcd-backup() {
 """
 
 
+def section(page: str, heading: str) -> str:
+    """The text below a heading of a page such as docs/guides/deploy.md."""
+    _, found, rest = (ROOT / page).read_text().partition(f"\n## {heading}\n")
+    assert found, f"{page} has no heading {heading}"
+    return rest.partition("\n## ")[0]
+
+
 def blocks(page: str, heading: str = "", language: str = "sh") -> list[str]:
-    """The code blocks on a page such as docs/deploy.md, or in one of its sections."""
-    text = (ROOT / page).read_text()
-    if heading:
-        text = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    """The code blocks on a page, or in one of its sections."""
+    text = section(page, heading) if heading else (ROOT / page).read_text()
     return [
         textwrap.dedent(block)
         for block in re.findall(rf"^ *```{language}\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)

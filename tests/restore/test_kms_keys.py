@@ -7,9 +7,8 @@ from datetime import timedelta
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.lambda_runtime import ROOT
 from harness.restore_helpers import KEY, apply, ask, calls_of, deny, plan, refusal, small_cluster, when_first
-from harness.shell import blocks
+from harness.shell import blocks, section
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
@@ -115,12 +114,12 @@ def test_a_volume_that_vanishes_is_named_with_its_key_within_a_minute(aws):
 def test_the_documented_permissions_are_enough_with_a_customers_key(aws):
     aws.has_stack = False
     cluster = small_cluster(aws, volume=ENCRYPTED)
-    listed = re.findall(r"`((?:ec2|ebs|s3|kms):\w+)`", (ROOT / "docs/objects.md").read_text().split("\n\n")[2])
+    listed = re.findall(r"`((?:ec2|ebs|s3|kms):\w+)`", section("docs/guides/security.md", "Look into backups"))
     aws.allow("etcd-backup", [{"Statement": {"Effect": "Allow", "Action": listed, "Resource": "*"}}])
     run = aws.command("get", cluster.name)
     assert run.returncode == 0, run.stderr
 
-    policy = json.loads(*blocks("docs/security-and-costs.md", "Run without a stack", "json"))
+    policy = json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))
     permissions = aws.allow("etcd-backup", [policy])
     run = aws.command("restore", cluster.name, "--yes")
     assert run.returncode == 0, run.stderr

@@ -1,7 +1,6 @@
 """Tests snapshot locks. Which snapshot is locked is also tested in functions/restore/src/locks/decide.rs."""
 
 import re
-import shutil
 from contextlib import suppress
 
 import pytest
@@ -11,7 +10,6 @@ from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on, invoke_offered, run_commands, volumes_of
 from harness.restore_helpers import apply, ask, calls_of, deny
-from harness.shell import blocks, run_with_real_cli
 
 OFF = [{"Key": "etcd-backup", "Value": "off"}]
 
@@ -263,17 +261,3 @@ def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_delet
     assert (done["stage"], done["healthy"], done["backup"]["id"]) == ("done", True, left)
     assert len(volumes_of(done)) == 6
     assert_runs_on(aws, cluster, volumes_of(done))
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
-def test_the_documented_clean_up_names_a_locked_snapshot_and_goes_on(aws):
-    cluster = managed_cluster(aws)
-    old = cluster.volumes["main/a"]
-    check(aws)
-    [locked] = locks(aws)
-    aws.plan_and_restore({"cluster": cluster.name})
-    assert snapshots_of(aws, old)[0] == locked != snapshots_of(aws, old)[-1]
-    [delete] = [block for block in blocks("docs/security-and-costs.md") if "delete-snapshot" in block]
-    printed = run_with_real_cli(delete.replace("vol-0123456789abcdef0", old), aws.environment_of("person"))
-    assert f"{locked} stays" in printed and snapshots_of(aws, old) == [locked]

@@ -22,7 +22,7 @@ pub struct Error {
     pub aws_code: Option<String>,
 }
 
-/// The kinds of errors. docs/reference.md lists them.
+/// The kinds of errors. docs/runbooks/errors.md has a section for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum ErrorKind {
     /// The event has an unknown field, or a value that isn't accepted.

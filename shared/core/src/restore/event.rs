@@ -35,7 +35,7 @@ pub enum Action {
     Backup,
 }
 
-/// An event, as a person writes it. Its fields are documented in docs/reference.md.
+/// An event, as a person writes it. Its fields are documented in docs/reference/events.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Event {

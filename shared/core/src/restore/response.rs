@@ -1,4 +1,4 @@
-//! The responses of the function `restore`. docs/reference.md describes their fields.
+//! The responses of the function `restore`. docs/reference/events.md describes their fields.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
