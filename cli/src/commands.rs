@@ -8,8 +8,8 @@ mod converge;
 mod diff;
 mod download;
 mod drill;
+mod explain;
 mod get;
-mod help_markdown;
 mod history;
 mod list;
 mod restore;
@@ -91,12 +91,12 @@ pub enum Command {
     /// Save a backup as a file for etcdutl snapshot restore. It has all Secrets
     #[command(after_help = "Example:\n  etcd-backup download k8s.mycompany.tld ./etcd.db")]
     Download(download::Arguments),
+    /// Show a runbook or a guide, or explain a finding or an error
+    #[command(after_help = "Example:\n  etcd-backup explain snapshot_missing")]
+    Explain(explain::Arguments),
     /// Print the script that completes commands in a shell
     #[command(after_help = "Example:\n  etcd-backup completions bash > etcd-backup.bash")]
     Completions(completions::Arguments),
-    /// Print the help of all commands for docs/reference.md
-    #[command(hide = true)]
-    HelpMarkdown,
 }
 
 impl Command {
@@ -118,8 +118,8 @@ impl Command {
             Self::History(arguments) => with_reader(history::run, arguments, options, ui).await,
             Self::Undelete(arguments) => with_reader(undelete::run, arguments, options, ui).await,
             Self::Download(arguments) => with_reader(download::run, arguments, options, ui).await,
+            Self::Explain(arguments) => Ok(explain::run(arguments)),
             Self::Completions(arguments) => Ok(completions::run(arguments, Cli::command())),
-            Self::HelpMarkdown => Ok(help_markdown::run(&Cli::command())),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Everything that the terminal shows. Results go to standard output, and all else to standard error.
 
 pub mod changes;
+pub mod markdown;
 mod output;
 mod progress;
 mod status;
