@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,7 +27,7 @@ from unittest.mock import patch
 import pytest
 
 from harness import lambda_runtime, large_database
-from harness.aws import Aws
+from harness.aws import SCHEDULED_EVENT, Aws
 from harness.command import Command
 from harness.emulated_aws.aws import OPERATIONS
 from harness.emulated_aws.call import Answer, Call
@@ -188,6 +188,38 @@ def audit(aws: Aws) -> None:
         report_python("  only reading them with boto3", aws, AUDIT_BY_BOTO3)
 
 
+def velero(aws: Aws, snapshots: int = 200_000) -> None:
+    """The same work in two accounts. In one of them, Velero has given the cluster's tags to snapshots of pods."""
+    name = "k8s.mycompany.tld"
+    work = {
+        "the daily check": ("restore", SCHEDULED_EVENT),
+        "a plan": ("restore", {"cluster": name, "action": "plan"}),
+        "list": ("restore", {"cluster": name, "action": "list"}),
+        "the audit": ("audit", {}),
+    }
+
+    def measure(of_pods: int) -> Iterator[tuple[float, int, int]]:
+        """The seconds, the peak memory in KiB and the number of received snapshots, each in a new process."""
+        aws.reset()
+        aws.invoke("converge", {})
+        cluster = aws.cluster(name)
+        aws.advance(hours=24)
+        cluster.back_up_by_velero(snapshots=of_pods, volumes=of_pods // 200)
+        for function, event in work.values():
+            for running in list(aws.functions.values()):
+                running.kill()
+            aws.calls.clear()
+            duration = seconds(aws.invoke, function, event)
+            received = sum(call.listed for call in aws.calls if call.operation == "DescribeSnapshots")
+            yield duration, peak_kib(aws, function), received
+
+    print(f"velero: without and with {snapshots:,} snapshots of pods. The times are mostly those of the emulation")
+    for what, without, with_them in zip(work, [*measure(0)], [*measure(snapshots)], strict=True):
+        is_within = with_them[2] == without[2] and with_them[1] <= without[1] + 20 * 1024
+        report(f"  {what}: {without[2]} snapshots received", *without[:2])
+        report(f"    with them: {with_them[2]}, {'within' if is_within else 'NOT WITHIN'} 20 MiB more", *with_them[:2])
+
+
 def objects(_: Aws) -> None:
     """`get` and `diff` on snapshots of 500 MB with 250,000 objects, and the restore with which a look into one begins
     otherwise.
@@ -339,7 +371,7 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 def main() -> None:
     lambda_runtime.binary = lambda name: lambda_runtime.ROOT / "target/release" / name
     patch("harness.command.binary", lambda_runtime.binary).start()
-    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, objects, replay, history)}
+    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, velero, objects, replay, history)}
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()

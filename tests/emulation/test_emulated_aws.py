@@ -478,3 +478,14 @@ def test_no_time_passes_if_a_command_ends_while_the_tests_look_whether_it_waits(
 
     monkeypatch.setattr(Process, "waits_until", look_after_its_end)
     assert (aws.command("--version").returncode, aws.now) == (0, began)
+
+
+def test_a_listing_takes_time_for_what_it_returns(aws):
+    aws.cluster(control_plane_nodes=1).back_up_by_velero(snapshots=50, volumes=1)
+    aws.listed_item_seconds = 0.5
+    caller = aws.environment_of("person")["AWS_ACCESS_KEY_ID"]
+    ec2 = boto3.client("ec2", aws.region, endpoint_url=aws.endpoint, aws_access_key_id=caller, aws_secret_access_key="")
+    for options, seconds in [({}, 25), ({"MaxResults": 10}, 5)]:
+        began = aws.now
+        ec2.describe_snapshots(**options)
+        assert (aws.now - began).total_seconds() == seconds

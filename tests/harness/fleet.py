@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import json
 from collections import Counter
+from datetime import timedelta
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -97,6 +98,25 @@ class Cluster:
             self._aws.advance(seconds=7)
         self._aws.advance(seconds=self._aws.snapshot_pending_seconds)
         return snapshots
+
+    def back_up_by_velero(self, snapshots: int, volumes: int) -> None:
+        """Adds volumes of pods, and their snapshots. Velero copies the tags of a volume, with those of the cluster."""
+        aws = self._aws
+        of_cluster = {"KubernetesCluster": self.name, f"kubernetes.io/cluster/{self.name}": "owned"}
+        tags = [
+            tag_list(of_cluster | {"kubernetes.io/created-for/pv/name": f"pvc-{number}"}) for number in range(volumes)
+        ]
+        aws.only_listed["Volumes"] += [
+            {"VolumeId": f"vol-f{number:016x}", "State": "available", "CreateTime": aws.now - timedelta(days=100)}
+            | {"AvailabilityZone": f"{aws.region}a", "Size": 8, "VolumeType": "gp3", "Tags": tags[number]}
+            for number in range(volumes)
+        ]
+        for number in range(snapshots):
+            backup = tag_list({"velero.io/backup": f"hourly-{number // volumes}"})
+            aws.only_listed["Snapshots"].append(
+                {"SnapshotId": f"snap-f{number:016x}", "VolumeId": f"vol-f{number % volumes:016x}", "VolumeSize": 8}
+                | {"State": "completed", "StartTime": aws.now, "Tags": tags[number % volumes] + backup}
+            )
 
     def write_control_files(self, bucket: str, prefix: str = "", region: str = EmulatedAws.region) -> str:
         """Writes what kops and etcd-manager keep in the state store, with a backup of now. Returns the store.

@@ -1,6 +1,7 @@
 //! EC2: volumes and snapshots.
 
 use std::collections::{BTreeSet, HashSet};
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use aws_sdk_ec2::operation::describe_snapshots::builders::DescribeSnapshotsFluen
 use aws_sdk_ec2::types;
 use aws_sdk_ec2::types::VolumeState::{Deleted, Deleting};
 use aws_smithy_types::DateTime;
-use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, Tags};
+use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, OURS, Tags};
 use etcd_backup_core::cluster::{Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
@@ -64,11 +65,25 @@ pub async fn cluster_volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Vol
     of_cluster(cluster, |filter| volumes(aws, filter), |found| &found.id).await
 }
 
-/// All snapshots of a cluster that this account owns.
+/// The snapshots of a cluster that have an etcd tag or one of ours.
 ///
-/// This asks for no pages. Otherwise, EC2 would cut all snapshots of the account into pages before it filters them.
+/// Velero copies the cluster's tags to the snapshots of pods' volumes, of which an account can have 200,000. So EC2
+/// must leave those out. This asks for no pages, because EC2 would cut all snapshots into pages before it filters them.
 pub async fn cluster_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Snapshot>, AwsError> {
-    let list = |filter| snapshots(aws, filter, None);
+    let is_ours = sdk_filter(has_tag_key([format!("{ETCD}*").as_str(), &format!("{OURS}*")]));
+    let list = |filter| read_snapshots(own_snapshots(aws, filter).filters(is_ours.clone()), |_| true);
+    of_cluster(cluster, list, |found| &found.id).await
+}
+
+/// Searches all snapshots with a tag of a cluster for those that may be of `main`. This can take minutes.
+///
+/// Of all others, only the first one is kept. It shows that the cluster has existed.
+pub async fn search_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Snapshot>, AwsError> {
+    let list = |filter| {
+        let mut is_first = true;
+        let keep = move |snapshot: &Snapshot| mem::take(&mut is_first) || snapshot.may_be_of_main();
+        read_snapshots(own_snapshots(aws, filter).max_results(PAGE_SIZE), keep)
+    };
     of_cluster(cluster, list, |found| &found.id).await
 }
 
@@ -106,8 +121,11 @@ pub async fn volumes(aws: &Aws, filter: Filter) -> Result<Vec<Volume>, AwsError>
 /// With a page size, EC2 cuts the account's snapshots into pages first, and filters each page afterwards (aws-sdk-php,
 /// issue 699). This is better if most of them match.
 pub async fn snapshots(aws: &Aws, filter: Filter, page_size: Option<i32>) -> Result<Vec<Snapshot>, AwsError> {
-    let describe = aws.ec2().describe_snapshots().filters(sdk_filter(filter));
-    read_snapshots(describe.owner_ids("self").set_max_results(page_size)).await
+    read_snapshots(own_snapshots(aws, filter).set_max_results(page_size), |_| true).await
+}
+
+fn own_snapshots(aws: &Aws, filter: Filter) -> DescribeSnapshotsFluentBuilder {
+    aws.ec2().describe_snapshots().owner_ids("self").filters(sdk_filter(filter))
 }
 
 /// The snapshots with these IDs, from any account. IDs that don't exist are ignored.
@@ -117,17 +135,26 @@ pub async fn snapshots_by_id(aws: &Aws, ids: &[SnapshotId]) -> Result<Vec<Snapsh
     }
     let ids = ids.iter().map(SnapshotId::to_string).collect();
     let filter = sdk_filter(("snapshot-id".to_owned(), ids));
-    read_snapshots(aws.ec2().describe_snapshots().filters(filter)).await
+    read_snapshots(aws.ec2().describe_snapshots().filters(filter), |_| true).await
 }
 
-async fn read_snapshots(describe: DescribeSnapshotsFluentBuilder) -> Result<Vec<Snapshot>, AwsError> {
+async fn read_snapshots(
+    describe: DescribeSnapshotsFluentBuilder,
+    mut keep: impl FnMut(&Snapshot) -> bool,
+) -> Result<Vec<Snapshot>, AwsError> {
     const OPERATION: &str = "ec2:DescribeSnapshots";
     let mut snapshots = Vec::new();
-    let mut known_tags = HashSet::new();
+    let mut known_tags: HashSet<Arc<Tags>> = HashSet::new();
     let mut pages = describe.into_paginator().send();
     while let Some(page) = pages.next().await {
         for snapshot in page.map_err(aws_error(OPERATION))?.snapshots() {
-            snapshots.push(read_snapshot(snapshot, &mut known_tags).ok_or_else(|| incomplete(OPERATION))?);
+            let mut snapshot = read_snapshot(snapshot).ok_or_else(|| incomplete(OPERATION))?;
+            if keep(&snapshot) {
+                // The snapshots of a volume usually have the same tags. They share them, to save memory.
+                snapshot.tags = known_tags.get(&snapshot.tags).cloned().unwrap_or(snapshot.tags);
+                known_tags.insert(Arc::clone(&snapshot.tags));
+                snapshots.push(snapshot);
+            }
         }
     }
     Ok(snapshots)
@@ -365,11 +392,7 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
     })
 }
 
-/// The snapshots of a volume usually have the same tags. They share them through `known_tags`, to save memory.
-fn read_snapshot(snapshot: &types::Snapshot, known_tags: &mut HashSet<Arc<Tags>>) -> Option<Snapshot> {
-    let tags = Arc::new(read_tags(snapshot.tags()));
-    let tags = known_tags.get(&tags).cloned().unwrap_or(tags);
-    known_tags.insert(Arc::clone(&tags));
+fn read_snapshot(snapshot: &types::Snapshot) -> Option<Snapshot> {
     let is_archived = snapshot.storage_tier() == Some(&types::StorageTier::Archive);
     Some(Snapshot {
         id: snapshot.snapshot_id()?.into(),
@@ -383,6 +406,6 @@ fn read_snapshot(snapshot: &types::Snapshot, known_tags: &mut HashSet<Arc<Tags>>
         started: timestamp(snapshot.start_time()?)?,
         size_gib: snapshot.volume_size()?,
         encryption: read_encryption(snapshot.encrypted(), snapshot.kms_key_id()),
-        tags,
+        tags: Arc::new(read_tags(snapshot.tags())),
     })
 }

@@ -62,7 +62,7 @@ pub struct Catalog<'a> {
     has_groups: bool,
     /// All volumes of the cluster.
     pub volumes: Vec<Volume>,
-    /// All snapshots of the cluster.
+    /// The snapshots of its etcd volumes.
     pub snapshots: Vec<Snapshot>,
     /// Its files in the state store.
     pub state_store: StateStore,
@@ -85,7 +85,7 @@ impl<'a> Catalog<'a> {
             state_store::read(aws, settings, cluster),
         );
         let mut volumes = volumes?;
-        let snapshots = snapshots?;
+        let mut snapshots = snapshots?;
         let etcd = Cluster::find(cluster, &volumes, &snapshots);
         let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
         // The record only adds the restores that had no old volumes, so a choice doesn't depend on it.
@@ -94,6 +94,9 @@ impl<'a> Catalog<'a> {
         restores.extend(done.clone().map(|restore| restore.started_at));
         let mut backups = Backups { known, volumes_restored_at: etcd.restored_at(), restores, all: Vec::new() };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
+        if snapshots.is_empty() && backups.all.is_empty() {
+            snapshots = ec2::search_snapshots(aws, cluster).await?;
+        }
         if snapshots.is_empty() && backups.all.is_empty() && volumes.is_empty() {
             let with_control_plane = control_plane::clusters(aws).await.unwrap_or_default();
             if !with_control_plane.contains(cluster) {

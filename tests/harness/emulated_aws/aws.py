@@ -96,6 +96,8 @@ class EmulatedAws:
 
         # How long things take. Only calls of functions and other programs take time, not those of the tests.
         self.call_seconds = 0.02
+        # A listing of EC2 takes at least this time for each item that it returns.
+        self.listed_item_seconds = 0.0005
         # A function asks AWS every few seconds while it waits, so the waits are short. See `take_usual_time`.
         self.volume_creating_seconds = 5.0
         self.snapshot_pending_seconds = 8.0
@@ -118,6 +120,8 @@ class EmulatedAws:
         self.role_assumable_after_seconds = 10.0
         self.demanded_role_tags: set[str] = set()
         self.page_size = 1000
+        # "Snapshots" and "Volumes" of other people. EC2 only lists them, because moto is too slow to create so many.
+        self.only_listed: dict[str, list[dict[str, Any]]] = {"Snapshots": [], "Volumes": []}
         # Whether Lambda knows the functions.
         self.has_stack = True
         self.has_concurrency = True
@@ -368,6 +372,7 @@ class EmulatedAws:
         faults = [fault for fault in self._faults if fault.applies_to(call)]
         errors = [fault.error for fault in faults if fault.error]
         answer = answer_of_error(call, errors[0]) if errors else self._answer(call, self.permissions.get(function.name))
+        self.clock.move_to(call.at + timedelta(seconds=call.listed * self.listed_item_seconds - self.call_seconds))
         self._note_violations(call)
         self._act(call, "after")
         if not function.is_running():

@@ -52,6 +52,8 @@ class Call:
     access_key_id: str
     region: str
     number: int = 0
+    # How many items a listing of EC2 has returned.
+    listed: int = 0
     # Whether IAM denies a KMS key that EC2 only uses after it has answered.
     is_key_denied: bool = False
     request_id: str = field(default_factory=lambda: str(uuid.uuid4()))

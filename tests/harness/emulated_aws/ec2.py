@@ -160,8 +160,8 @@ def _select(aws: "EmulatedAws", call: Call, kind: str, items: list[Item]) -> Ite
         items = [by_id[id] for id in ids]
     else:
         start = int(parameters.get("NextToken") or 0)
-        # Without MaxResults, EC2 returns all snapshots at once.
-        size = aws.page_size if kind != "Snapshots" or "MaxResults" in parameters else len(items)
+        # Without MaxResults, EC2 returns all snapshots or volumes at once.
+        size = aws.page_size if kind == "Instances" or "MaxResults" in parameters else len(items)
         end = start + min(parameters.get("MaxResults") or size, size)
         next_token = str(end) if end < len(items) else None
         items = items[start:end]
@@ -169,6 +169,7 @@ def _select(aws: "EmulatedAws", call: Call, kind: str, items: list[Item]) -> Ite
         if len(requested["Values"]) > 200:
             raise AwsError("FilterLimitExceeded", "The maximum number of filter values is 200.")
         items = [item for item in items if matches(item, requested["Name"], requested["Values"])]
+    call.listed = len(items)
     return {kind: items, "NextToken": next_token}
 
 
@@ -182,13 +183,14 @@ def describe_volumes(aws: "EmulatedAws", call: Call) -> Item:
     of_fixtures = {"VolumeId": "vol-0123456789abcdef0", "State": "available", "CreateTime": aws.now, "Tags": []}
     of_fixtures |= {"AvailabilityZone": f"{aws.region}a", "Size": 5, "VolumeType": "gp3"}
     is_by_id = any(requested["Name"] == "volume-id" for requested in call.parameters.get("Filters", []))
-    return _select(aws, call, "Volumes", aws.shown("volumes") + [of_fixtures] * is_by_id)
+    return _select(aws, call, "Volumes", aws.shown("volumes") + aws.only_listed["Volumes"] + [of_fixtures] * is_by_id)
 
 
 def describe_snapshots(aws: "EmulatedAws", call: Call) -> Item:
     owners = {aws.account if owner == "self" else owner for owner in call.parameters.get("OwnerIds", [])}
     items = [snapshot_item(aws, snapshot) for snapshot in aws.ec2.snapshots.values()]
-    return _select(aws, call, "Snapshots", [item for item in items if not owners or item["OwnerId"] in owners])
+    items = [item for item in items if not owners or item["OwnerId"] in owners]
+    return _select(aws, call, "Snapshots", items + aws.only_listed["Snapshots"])
 
 
 def describe_instances(aws: "EmulatedAws", call: Call) -> Item:

@@ -8,7 +8,7 @@ use super::Unusable;
 use super::selector::{Request, Selector};
 use super::warning::Doubtful;
 use crate::cluster::SnapshotState::{Archived, Completed, Pending};
-use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification, owner};
+use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification};
 use crate::cluster::{Snapshot, create_tags};
 use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, sanitize, utc};
@@ -273,15 +273,10 @@ pub struct SetAside {
 impl SetAside {
     /// Finds them among the snapshots of a cluster.
     pub fn find(snapshots: &[Snapshot]) -> Self {
-        // A person may have given a copy only the tag of its cluster.
-        let may_be_main = |snapshot: &&Snapshot| match owner(&snapshot.tags) {
-            Some((_, key)) => key.is_main(),
-            None => snapshot.tags.keys().eq([CLUSTER]),
-        };
         let newest = |condition: fn(&&Snapshot) -> bool| {
             snapshots
                 .iter()
-                .filter(may_be_main)
+                .filter(|snapshot| snapshot.may_be_of_main())
                 .filter(condition)
                 .map(|snapshot| (snapshot.started, snapshot.id.clone()))
                 .sorted()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::tags::{DLM_SCHEDULE, Tags};
+use super::tags::{CLUSTER, DLM_SCHEDULE, Tags, owner};
 use crate::ids::{InstanceId, SnapshotId, VolumeId};
 
 /// An EBS volume that isn't being deleted.
@@ -101,6 +101,11 @@ impl Snapshot {
     /// Whether a restore can use it, now or once it is completed.
     pub fn is_usable(&self) -> bool {
         !self.is_copy() && [SnapshotState::Pending, SnapshotState::Completed].contains(&self.state)
+    }
+
+    /// Whether its tags name a member of `main`, or only a cluster, as after a person has tagged a copy.
+    pub fn may_be_of_main(&self) -> bool {
+        owner(&self.tags).map_or_else(|| self.tags.keys().eq([CLUSTER]), |(_, key)| key.is_main())
     }
 
     /// The ARN of its KMS key.
