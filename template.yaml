@@ -300,7 +300,13 @@ Resources:
         - Version: '2012-10-17'
           Statement:
             - Effect: Allow
-              Action: [ec2:DescribeInstances, ec2:DescribeInstanceAttribute, dlm:GetLifecyclePolicies, dlm:GetLifecyclePolicy]
+              Action:
+                - ec2:DescribeInstances
+                - ec2:DescribeInstanceAttribute
+                - ec2:DescribeLaunchTemplateVersions
+                - ec2:DescribeImages
+                - dlm:GetLifecyclePolicies
+                - dlm:GetLifecyclePolicy
               Resource: '*'
             - Effect: Allow
               Action: [dynamodb:PutItem, dynamodb:Scan]

@@ -9,13 +9,17 @@ from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import (
     apply,
     begin,
+    deny,
     group_of,
     operations,
     plan,
     problem_of,
     protect_node,
+    refusal,
     restore_as_offered,
+    small_cluster,
     status_of,
+    when_first,
     writes,
 )
 
@@ -128,6 +132,8 @@ CALLS = [
     ("ec2", "DescribeVolumes"),
     ("ec2", "DescribeInstances"),
     ("ec2", "DescribeInstanceAttribute"),
+    ("ec2", "DescribeLaunchTemplateVersions"),
+    ("ec2", "DescribeImages"),
     ("ebs", "ListSnapshotBlocks"),
     ("ebs", "GetSnapshotBlock"),
     ("ebs", "StartSnapshot"),
@@ -167,7 +173,7 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
     cluster.back_up()
     services = {operation: service for service, operation in CALLS}
 
-    def deny(operation, count=1):
+    def refuse(operation, count=1):
         """Returns a pattern for the error."""
         aws.fail(
             services[operation],
@@ -182,15 +188,15 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
     in_order = ["GetItem", "DescribeAutoScalingGroups", "DescribeSnapshots", "DescribeVolumes", "DescribeInstances"]
     for operation in [*in_order, "DescribeInstanceAttribute", "PutItem"]:
         # The first two reads are of records that a plan can do without.
-        with pytest.raises(FunctionError, match=deny(operation, count=3 if operation == "GetItem" else 1)):
+        with pytest.raises(FunctionError, match=refuse(operation, count=3 if operation == "GetItem" else 1)):
             plan(aws, cluster)
     event = event_to_apply(plan(aws, cluster))
-    with pytest.raises(FunctionError, match=deny("PutItem")):
+    with pytest.raises(FunctionError, match=refuse("PutItem")):
         aws.invoke("restore", event)
     in_order = ["StartSnapshot", "PutSnapshotBlock", "CompleteSnapshot", "CreateVolume", "CreateTags", "DeleteTags"]
     for operation in [*in_order, "TerminateInstances"]:
         # The function tries the volume with an initialization rate, and then without.
-        pattern = deny(operation, count=2 if operation == "CreateVolume" else 1)
+        pattern = refuse(operation, count=2 if operation == "CreateVolume" else 1)
         problem = problem_of(aws, event)
         assert re.search(pattern, problem)
         if operation == "CreateVolume":
@@ -345,6 +351,27 @@ def test_a_group_that_may_not_launch_is_refused_even_if_no_control_plane_node_ru
     assert not cluster.control_plane_nodes
     with pytest.raises(FunctionError, match="suspended: .*Launch"):
         plan(aws, cluster)
+
+
+def test_no_node_is_terminated_if_its_image_is_deregistered(aws):
+    cluster = small_cluster(aws)
+    planned = plan(aws, cluster)
+    when_first(aws, "CreateVolume", lambda: aws.deregistered_images.add("ami-12345678"))
+    assert apply(aws, planned)["problem_type"] == "ControlPlaneNotReplaceable"
+    assert "TerminateInstances" not in operations(aws)
+    refused = refusal(plan, aws, cluster)
+    assert refused.type == "ControlPlaneNotReplaceable" and "ami-12345678" in refused.message
+
+    aws.deregistered_images.clear()
+    aws.fail("ec2", "DescribeImages", code="InvalidAMIID.NotFound", status=400)
+    assert refusal(plan, aws, cluster).type == "ControlPlaneNotReplaceable"
+
+
+@pytest.mark.parametrize("action", ["ec2:DescribeLaunchTemplateVersions", "ec2:DescribeImages"])
+def test_a_plan_goes_on_if_the_image_cannot_be_looked_up(aws, action):
+    cluster, words = small_cluster(aws), deny(aws, action)
+    [warning] = plan(aws, cluster)["warnings"]
+    assert "image" in warning and words in warning
 
 
 def test_all_protected_control_plane_nodes_are_named_and_a_warm_pool_is_no_obstacle(aws):

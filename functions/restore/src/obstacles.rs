@@ -9,8 +9,9 @@ use etcd_backup_core::cluster::tags::{Membership, owner};
 use etcd_backup_core::cluster::{Volume, WrongTags, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{InstanceId, VolumeId};
-use etcd_backup_core::restore::{Duplicate, Obstacle, Plan, Problem};
+use etcd_backup_core::restore::{Duplicate, Obstacle, Plan, Problem, Warning};
 use etcd_backup_core::settings::Settings;
+use futures::future::join_all;
 
 use crate::inventory::Inventory;
 
@@ -19,21 +20,30 @@ const REPLACING_PROCESSES: [&str; 4] = ["Launch", "Terminate", "HealthCheck", "R
 
 /// Checks that the control-plane nodes can be replaced without losing a volume.
 ///
-/// `is_own` says whether the restore knows a volume.
+/// `is_own` says whether the restore knows a volume. Returns a warning if an image could not be looked up.
 pub async fn check_control_plane(
     aws: &Aws,
     plan: &Plan,
     inventory: &Inventory,
     is_own: impl Fn(&VolumeId) -> bool,
-) -> Result<(), Problem> {
+) -> Result<Option<Warning>, Problem> {
     check_attachments(inventory, is_own)?;
     let protected = control_plane::protected(aws, &inventory.control_plane_nodes).await?;
     let mut found = obstacles(plan, inventory, &protected);
+    let groups = inventory.groups_for(plan.members.keys());
+    let images = join_all(groups.iter().map(|group| control_plane::missing_image(aws, group))).await;
+    let mut warning = None;
+    for (group, image) in groups.iter().zip(images) {
+        match image {
+            Ok(missing) => found.extend(missing.map(|image| Obstacle::ImageMissing(group.name.clone(), image))),
+            Err(error) => warning = Some(Warning::ImageUnchecked(error)),
+        }
+    }
     let ids: BTreeSet<InstanceId> = inventory.control_plane_nodes.keys().cloned().collect();
     if found.is_empty() && !ids.is_empty() && !control_plane::may_terminate(aws, &ids).await? {
         found.push(Obstacle::Forbidden);
     }
-    if found.is_empty() { Ok(()) } else { Err(Problem::ControlPlane(found.into_iter().collect())) }
+    if found.is_empty() { Ok(warning) } else { Err(Problem::ControlPlane(found.into_iter().collect())) }
 }
 
 /// Checks that control-plane nodes find no other volumes for the restored etcd clusters than those that the restore

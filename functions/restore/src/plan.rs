@@ -130,7 +130,8 @@ async fn attempt(
         inventory,
     };
     let mut plan = decide(&situation, began_at, Timestamp::now())?;
-    obstacles::check_control_plane(aws, &plan, &situation.inventory, |id| plan.has_volume(id)).await?;
+    let of_image = obstacles::check_control_plane(aws, &plan, &situation.inventory, |id| plan.has_volume(id)).await?;
+    plan.warnings.extend(of_image);
     permissions::check_volumes(aws, &plan, &situation).await?;
     let of_key = permissions::key_warning(aws, &plan, &situation.inventory.snapshots).await;
     plan.warnings.splice(..0, of_key);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter};
 use aws_sdk_ec2::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
-use aws_sdk_ec2::types::{InstanceAttributeName, InstanceStateName};
+use aws_sdk_ec2::types::{ImageState, InstanceAttributeName, InstanceStateName};
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER, owner};
 use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume};
 use etcd_backup_core::error::AwsError;
@@ -134,6 +134,10 @@ fn runs_etcd(group: &AutoScalingGroup) -> bool {
 fn read_group(group: &AutoScalingGroup) -> Option<ControlPlaneGroup> {
     let instances = group.instances().iter().filter_map(|instance| instance.instance_id());
     let processes = group.suspended_processes().iter().filter_map(|process| process.process_name());
+    let of_mixed = || group.mixed_instances_policy()?.launch_template()?.launch_template_specification();
+    let launch_template = group.launch_template().or_else(of_mixed).and_then(|template| {
+        Some((template.launch_template_id()?.to_owned(), template.version().unwrap_or("$Default").to_owned()))
+    });
     Some(ControlPlaneGroup {
         name: group.auto_scaling_group_name()?.to_owned(),
         runs_etcd: runs_etcd(group),
@@ -141,7 +145,30 @@ fn read_group(group: &AutoScalingGroup) -> Option<ControlPlaneGroup> {
         desired_capacity: group.desired_capacity()?,
         instances: instances.map(InstanceId::from).collect(),
         suspended_processes: processes.map(str::to_owned).collect(),
+        launch_template,
     })
+}
+
+/// The ID of the image (AMI) that a group launches, if that is deregistered or disabled.
+///
+/// # Errors
+///
+/// Also if the group has no launch template that names an image by its ID.
+pub async fn missing_image(aws: &Aws, group: &ControlPlaneGroup) -> Result<Option<String>, AwsError> {
+    const OPERATION: &str = "ec2:DescribeLaunchTemplateVersions";
+    let unnamed = || AwsError::permanent(OPERATION, "no launch template has the ID of the image");
+    let (template, version) = group.launch_template.as_ref().ok_or_else(unnamed)?;
+    let describe = aws.ec2().describe_launch_template_versions().launch_template_id(template).versions(version);
+    let found = describe.send().await.map_err(aws_error(OPERATION))?;
+    let image = found.launch_template_versions().first().and_then(|found| found.launch_template_data()?.image_id());
+    let image = image.filter(|image| image.starts_with("ami-")).ok_or_else(unnamed)?;
+
+    let answer = aws.ec2().describe_images().image_ids(image).include_deprecated(true).send().await;
+    let exists = match answer.map_err(aws_error("ec2:DescribeImages")) {
+        Err(error) if error.is("InvalidAMIID.NotFound") || error.is("InvalidAMIID.Unavailable") => false,
+        answer => answer?.images().iter().any(|found| found.state() == Some(&ImageState::Available)),
+    };
+    Ok((!exists).then(|| image.to_owned()))
 }
 
 /// The control-plane nodes that are protected against termination.

@@ -116,6 +116,7 @@ class EmulatedAws:
         # The final states of the next volumes: "available", "creating", "error" or "vanished".
         self.next_volumes: list[str] = []
         self.zones_without_capacity: set[str] = set()
+        self.deregistered_images: set[str] = set()
         self.refuses_initialization_rate = False
         self.role_assumable_after_seconds = 10.0
         self.demanded_role_tags: set[str] = set()

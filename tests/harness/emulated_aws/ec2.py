@@ -199,6 +199,12 @@ def describe_instances(aws: "EmulatedAws", call: Call) -> Item:
     return {"Reservations": reservations, "NextToken": selected["NextToken"]}
 
 
+def describe_images(aws: "EmulatedAws", call: Call) -> Item:
+    """Each image exists until it is deregistered. Then EC2 leaves it out, or refuses its id some time later."""
+    ids = [id for id in call.parameters["ImageIds"] if id not in aws.deregistered_images]
+    return {"Images": [{"ImageId": id, "State": "available"} for id in ids]}
+
+
 # Creating snapshots and volumes
 
 
@@ -498,6 +504,7 @@ OPERATIONS = {
         "DescribeVolumes": describe_volumes,
         "DescribeSnapshots": describe_snapshots,
         "DescribeInstances": describe_instances,
+        "DescribeImages": describe_images,
         "CreateSnapshot": create_snapshot,
         "CopySnapshot": copy_snapshot,
         "CreateVolume": create_volume,

@@ -80,12 +80,10 @@ mod tests {
 
     fn group(zones: &str, desired_capacity: i32) -> ControlPlaneGroup {
         ControlPlaneGroup {
-            name: String::new(),
             runs_etcd: true,
             zones: zones.split(' ').map(str::to_owned).collect(),
             desired_capacity,
-            instances: BTreeSet::new(),
-            suspended_processes: vec![],
+            ..ControlPlaneGroup::default()
         }
     }
 

@@ -156,6 +156,8 @@ pub struct ControlPlaneGroup {
     pub instances: BTreeSet<InstanceId>,
     /// The names of the processes that somebody has suspended, such as `Launch`.
     pub suspended_processes: Vec<String>,
+    /// The ID and the version of its launch template. Old versions of kops use launch configurations instead.
+    pub launch_template: Option<(String, String)>,
 }
 
 impl ControlPlaneGroup {

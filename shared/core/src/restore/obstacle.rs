@@ -34,6 +34,8 @@ pub enum Obstacle {
     WithoutGroup(InstanceId),
     /// This autoscaling group has these processes suspended.
     Suspended(String, Vec<String>),
+    /// This autoscaling group launches this image, which is deregistered or disabled.
+    ImageMissing(String, String),
     /// The caller may not terminate the control-plane nodes.
     Forbidden,
 }
@@ -85,6 +87,12 @@ impl Obstacle {
                     .aws("autoscaling resume-processes")
                     .option("--auto-scaling-group-name", group)
                     .list("--scaling-processes", processes)
+            ),
+            Self::ImageMissing(group, image) => format!(
+                "The autoscaling group {} can't launch a node, because its image {} is no longer available. Give its \
+                 instance group another image.",
+                sanitize(group),
+                sanitize(image)
             ),
             Self::Forbidden => "etcd-backup may not terminate the control-plane nodes. Check its permissions, and the \
                  policies of your organization, for ec2:TerminateInstances."

@@ -38,6 +38,7 @@ pub enum Warning {
     UnknownEtcdCluster(EtcdClusterName),
     EncryptionDiffers(Vec<MemberKey>),
     KeyUnusable(String, AwsError),
+    ImageUnchecked(AwsError),
     DlmUnread(AwsError),
     TakesOver(RestoreId),
     // During a restore
@@ -155,6 +156,11 @@ impl Warning {
                 sanitize(key),
                 other_key(event, shell)
             ),
+            Self::ImageUnchecked(error) => {
+                format!(
+                    "It is unknown whether the image (AMI) of the control-plane nodes still exists, because {error}"
+                )
+            }
             Self::DlmUnread(error) => format!(
                 "The DLM policies can't be read, because {error}\nSo the new volumes may get a tag that stops DLM. \
                  Check that after the restore:\n{}",
