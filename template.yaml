@@ -269,6 +269,14 @@ Resources:
               - HasStateStore
               - {Effect: Allow, Action: s3:GetBucketVersioning, Resource: !Sub 'arn:${AWS::Partition}:s3:::*'}
               - !Ref AWS::NoValue
+            # One of the keys may encrypt the state store.
+            - !If
+              - HasKmsKeys
+              - Effect: Allow
+                Action: kms:Decrypt
+                Resource: !Ref KmsKeyArns
+                Condition: {StringLike: {kms:ViaService: !Sub 's3.*.amazonaws.com'}}
+              - !Ref AWS::NoValue
             - !If
               - HasOwnTopic
               - {Effect: Allow, Action: sns:ListSubscriptionsByTopic, Resource: !Ref Alerts}

@@ -193,7 +193,11 @@ def test_functions_need_exactly_their_permissions(aws, functions):
 
     # This cluster also has a node that only runs an API server.
     cluster = aws.kops_fleet(next(fleet for fleet in kops_fleets() if "k8s.io/role/apiserver" in json.dumps(fleet)))
-    cluster.write_spec(cluster.write_control_files(STATE_STORE))
+    store = cluster.write_control_files(STATE_STORE)
+    [key] = [key["KeyArn"] for key in aws.boto("kms").list_keys()["Keys"]]
+    rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": key}}
+    aws.boto("s3").put_bucket_encryption(Bucket=STATE_STORE, ServerSideEncryptionConfiguration={"Rules": [rule]})
+    cluster.write_spec(store)
     cluster.back_up()
     with pytest.raises(FunctionError, match="no etcd volume"):
         functions["restore"].invoke({"cluster": "typo", "action": "plan"})
@@ -201,8 +205,7 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     aws.advance(hours=23)  # the check locks a daily snapshot
     functions["restore"].invoke(schedule)  # the first check is a drill
     assert any(call.operation == "DeleteVolume" for call in aws.calls)
-    [key] = [key["KeyId"] for key in aws.boto("kms").list_keys()["Keys"]]
-    event = {"cluster": cluster.name, "kms_key_id": key}
+    event = {"cluster": cluster.name, "kms_key_id": key.rpartition("/")[2]}
     assert aws.plan_and_restore(event, settings=functions["restore"].settings)["stage"] == "done"
     cluster.back_up()  # only a customer's key can read these snapshots
     assert functions["restore"].invoke({**event, "action": "plan", "kms_key_id": "alias/aws/ebs"})["stage"] == "planned"

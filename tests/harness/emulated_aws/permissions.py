@@ -330,7 +330,15 @@ def _needs_in_s3(aws: "EmulatedAws", call: Call) -> list[Need]:
     needs = [Need(call.name.replace("Head", "Get"), f"{arn}/{parameters['Key']}", {})]
     if not (bucket and isinstance(bucket.keys.get(parameters["Key"]), FakeKey)):
         needs.append(Need("s3:ListBucket", arn, {}))
+    elif call.operation == "GetObject" and (key := _key_of_file(bucket, parameters["Key"])):
+        needs.append(Need("kms:Decrypt", key, {"kms:viaservice": [f"s3.{bucket.region_name}.amazonaws.com"]}))
     return needs
+
+
+def _key_of_file(bucket: Any, name: str) -> str | None:
+    """The KMS key that encrypts a file: its own, or else the default of its bucket."""
+    default = (bucket.encryption or {}).get("Rule", {}).get("ApplyServerSideEncryptionByDefault", {})
+    return bucket.keys[name].kms_key_id or default.get("KMSMasterKeyID")
 
 
 def _needs_in_iam(aws: "EmulatedAws", call: Call, requested: Context) -> list[Need]:
