@@ -515,12 +515,11 @@ Resources:
                 Action: lambda:InvokeFunction
                 Resource: !Sub arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:etcd-backup-*
 
-  # The latest restores of each cluster, and what is known about its backups. The rollback of a restore needs it, so the
-  # table stays when the stack is deleted.
+  # The latest restores of each cluster, and what is known about its backups. No backup and no rollback depends on it.
   Restores:
     Type: AWS::DynamoDB::Table
-    DeletionPolicy: RetainExceptOnCreate
-    UpdateReplacePolicy: Retain
+    DeletionPolicy: Delete
+    UpdateReplacePolicy: Delete
     Properties:
       BillingMode: PAY_PER_REQUEST
       PointInTimeRecoverySpecification: {PointInTimeRecoveryEnabled: true}
@@ -635,5 +634,5 @@ Outputs:
     Description: SNS topic for alerts. Subscribe more people or a chat application to it.
     Value: !If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]
   RestoresTable:
-    Description: DynamoDB table with the records of restores. It stays when the stack is deleted.
+    Description: DynamoDB table with the records of restores.
     Value: !Ref Restores
