@@ -363,3 +363,19 @@ def test_invalid_events_and_settings_are_refused(aws):
     with pytest.raises(FunctionError, match='RETAIN_COUNT="1"'):
         aws.invoke("converge", {}, settings={"RETAIN_COUNT": "1"})
     assert not aws.calls
+
+
+def test_the_role_gets_the_permission_for_a_rule_that_was_added_to_the_policy(aws):
+    policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
+    iam, arn = aws.boto("iam"), f"arn:aws:iam::{aws.account}:policy/dlm-policy"
+    document = iam.get_policy_version(PolicyArn=arn, VersionId="v1")["PolicyVersion"]["Document"]
+    document["Statement"][0]["Action"].remove("ec2:CopySnapshot")
+    iam.create_policy_version(PolicyArn=arn, PolicyDocument=json.dumps(document), SetAsDefault=True)
+    assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
+
+    retention = {"Interval": 1, "IntervalUnit": "MONTHS"}
+    copies = [{"Target": "eu-west-1", "Encrypted": True, "RetainRule": retention}]
+    policy.details["Schedules"][0]["CrossRegionCopyRules"] = copies
+    [change] = aws.invoke("converge", {})["changes"]
+    assert change["resource"] == "iam-policy" and "ec2:CopySnapshot" in change["differences"][0]["desired"]
+    assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"

@@ -15,22 +15,6 @@ use crate::Actual;
 /// The name of the IAM policy that allows DLM to take snapshots.
 pub const IAM_POLICY_NAME: &str = "dlm-policy";
 
-/// DLM needs these actions only for features that our schedule doesn't use: to copy, share and archive snapshots, to
-/// enable fast restores, and to take snapshots of whole instances. An adopted IAM policy may lack them.
-pub const OPTIONAL_ACTIONS: [&str; 11] = [
-    "ec2:CopySnapshot",
-    "ec2:CreateSnapshots",
-    "ec2:DescribeAvailabilityZones",
-    "ec2:DescribeFastSnapshotRestores",
-    "ec2:DescribeInstances",
-    "ec2:DescribeSnapshotAttribute",
-    "ec2:DescribeSnapshotTierStatus",
-    "ec2:DisableFastSnapshotRestores",
-    "ec2:EnableFastSnapshotRestores",
-    "ec2:ModifySnapshotAttribute",
-    "ec2:ModifySnapshotTier",
-];
-
 /// The largest number of schedules in a DLM policy.
 const SCHEDULES_MAX: usize = 4;
 
@@ -46,6 +30,8 @@ pub struct Desired {
     /// The ARN of the IAM policy that is attached to the role.
     pub iam_policy_arn: String,
     pub iam_policy: Value,
+    /// The actions in it that are only for features which the DLM policy doesn't use. An adopted one may lack them.
+    pub unused_actions: Vec<&'static str>,
     /// What the DLM policy does.
     pub details: PolicyDetails,
     /// How the daily check locks the policy's snapshots, once converge manages it.
@@ -60,6 +46,8 @@ impl Desired {
         let policy = actual.dlm_policies.first();
         let boundary = settings.permissions_boundary.as_ref();
         let mut warnings = Vec::new();
+        let details = policy_details(settings, policy.map(|policy| policy.details.clone()), &mut warnings);
+        let actions = actions(&details);
         Self {
             role_arn: match &actual.role {
                 Some(role) => role.arn.clone(),
@@ -74,8 +62,9 @@ impl Desired {
                 }
             }),
             iam_policy_arn: iam_policy_arn(partition, account, IAM_POLICY_NAME),
-            iam_policy: iam_policy(partition),
-            details: policy_details(settings, policy.map(|policy| policy.details.clone()), &mut warnings),
+            iam_policy: iam_policy(partition, &actions),
+            unused_actions: actions.iter().filter(|(_, is_used)| !is_used).map(|(action, _)| *action).collect(),
+            details,
             snapshot_lock: settings.snapshot_lock,
             warnings,
         }
@@ -104,10 +93,35 @@ fn trust(partition: &str, account: &str) -> Value {
     })
 }
 
-/// The same permissions as in the AWS managed policy `AWSDataLifecycleManagerServiceRole`.
-fn iam_policy(partition: &str) -> Value {
-    let mut actions = vec!["ec2:CreateSnapshot", "ec2:DeleteSnapshot", "ec2:DescribeSnapshots", "ec2:DescribeVolumes"];
-    actions.extend(OPTIONAL_ACTIONS);
+/// The actions of the AWS managed policy `AWSDataLifecycleManagerServiceRole`, and whether this DLM policy uses each.
+fn actions(details: &PolicyDetails) -> Vec<(&'static str, bool)> {
+    let any = |has_rule: fn(&Schedule) -> bool| details.schedules().iter().any(has_rule);
+    let copies = any(|schedule| !schedule.cross_region_copy_rules().is_empty());
+    let shares = any(|schedule| !schedule.share_rules().is_empty());
+    let archives = any(|schedule| schedule.archive_rule().is_some());
+    let restores_fast = any(|schedule| schedule.fast_restore_rule().is_some());
+    let takes_instances = details.resource_types().contains(&ResourceTypeValues::Instance);
+    vec![
+        ("ec2:CreateSnapshot", true),
+        ("ec2:DeleteSnapshot", true),
+        ("ec2:DescribeSnapshots", true),
+        ("ec2:DescribeVolumes", true),
+        ("ec2:CopySnapshot", copies),
+        ("ec2:CreateSnapshots", takes_instances),
+        ("ec2:DescribeAvailabilityZones", restores_fast),
+        ("ec2:DescribeFastSnapshotRestores", restores_fast),
+        ("ec2:DescribeInstances", takes_instances),
+        ("ec2:DescribeSnapshotAttribute", shares),
+        ("ec2:DescribeSnapshotTierStatus", archives),
+        ("ec2:DisableFastSnapshotRestores", restores_fast),
+        ("ec2:EnableFastSnapshotRestores", restores_fast),
+        ("ec2:ModifySnapshotAttribute", shares),
+        ("ec2:ModifySnapshotTier", archives),
+    ]
+}
+
+fn iam_policy(partition: &str, actions: &[(&str, bool)]) -> Value {
+    let actions = Vec::from_iter(actions.iter().map(|(action, _)| action));
     json!({
         "Version": "2012-10-17",
         "Statement": [

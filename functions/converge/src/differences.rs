@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::Actual;
-use crate::desired::{Desired, IAM_POLICY_NAME, OPTIONAL_ACTIONS};
+use crate::desired::{Desired, IAM_POLICY_NAME};
 
 /// A resource that has to be created or updated.
 #[derive(Clone, Debug, Serialize)]
@@ -71,7 +71,7 @@ pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<C
         let actual_boundary = boundary.as_ref().and(role.permissions_boundary.as_ref());
         differences(role_fields(&role.trust, actual_boundary), role_fields(&desired.trust, boundary.as_ref()))
     });
-    let document = |document| vec![("document".to_owned(), normalized(document).to_string())];
+    let document = |document| vec![("document".to_owned(), normalized(document, &desired.unused_actions).to_string())];
     let iam_policy =
         actual.iam_policy.as_ref().map(|actual| differences(document(actual), document(&desired.iam_policy)));
     let is_attached = actual.role.is_some() && actual.attached_policies.contains(&desired.iam_policy_arn);
@@ -107,7 +107,7 @@ fn differences(actual: Fields, desired: Fields) -> Vec<Difference> {
 
 fn role_fields(trust: &Value, permissions_boundary: Option<&String>) -> Fields {
     vec![
-        ("trust_policy".to_owned(), normalized(trust).to_string()),
+        ("trust_policy".to_owned(), normalized(trust, &[]).to_string()),
         ("permissions_boundary".to_owned(), text(permissions_boundary)),
     ]
 }
@@ -115,19 +115,19 @@ fn role_fields(trust: &Value, permissions_boundary: Option<&String>) -> Fields {
 /// Brings IAM documents with the same meaning into the same form, so that they can be compared.
 ///
 /// The order of a list doesn't matter, a list with one element means the same as the element, and a `Sid` is only a
-/// name. Optional actions are left out.
-fn normalized(document: &Value) -> Value {
+/// name. The `unused` actions are left out.
+fn normalized(document: &Value, unused: &[&str]) -> Value {
     match document {
         Value::Array(values) => {
-            let is_optional = |value: &Value| value.as_str().is_some_and(|text| OPTIONAL_ACTIONS.contains(&text));
-            let mut values: Vec<_> = values.iter().filter(|value| !is_optional(value)).map(normalized).collect();
+            let is_used = |value: &&Value| value.as_str().is_none_or(|text| !unused.contains(&text));
+            let mut values: Vec<_> = values.iter().filter(is_used).map(|value| normalized(value, unused)).collect();
             values.sort_by_key(Value::to_string);
             if values.len() == 1 { values.remove(0) } else { Value::Array(values) }
         }
         Value::Object(fields) => fields
             .iter()
             .filter(|(name, _)| *name != "Sid")
-            .map(|(name, value)| (name.clone(), normalized(value)))
+            .map(|(name, value)| (name.clone(), normalized(value, unused)))
             .collect(),
         other => other.clone(),
     }
