@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -187,6 +188,25 @@ def test_a_new_snapshot_may_not_exist_for_two_minutes_for_each_api(aws):
     answer = aws.plan_and_restore({"cluster": cluster.name})
     assert (answer["stage"], answer["problem"], answer["backup"]["id"]) == ("done", None, newest)
     assert changes(aws).count("StartSnapshot") == 1
+
+
+@pytest.mark.parametrize("seconds", [55, 90])
+@pytest.mark.parametrize("operation", ["PutSnapshotBlock", "GetSnapshotBlock"])
+def test_the_tags_of_a_written_snapshot_may_take_a_minute_to_count(aws, operation, seconds):
+    cluster, denied_at = small_cluster(aws), []
+
+    def deny_at_first(call):
+        if call.operation == operation and "etcd-backup/restore" in aws.ec2.tags[call.parameters["SnapshotId"]]:
+            denied_at.append(aws.now)
+            if aws.now < denied_at[0] + timedelta(seconds=seconds):
+                aws.fail("ebs", operation, code="AccessDeniedException", status=403)
+
+    aws.before_each_call.append(deny_at_first)
+    answer = ask(aws, cluster, "drill")
+    if seconds < 60:
+        assert (answer["stage"], answer["problem"]) == ("done", None)
+    else:
+        assert answer["stage"] == "cancelled" and f"ebs:{operation} failed" in answer["problem"]
 
 
 def test_passing_errors_do_not_stop_a_drill(aws):

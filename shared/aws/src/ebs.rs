@@ -46,6 +46,9 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter();
 /// For each of these APIs, a new snapshot may not exist for two minutes (coldsnap, issues 43 and 141).
 const UNTIL_IT_EXISTS: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(5)).with_max_times(30);
+/// The permissions for a written snapshot depend on its tags. AWS doesn't say how soon those count, so this waits a minute.
+pub const UNTIL_TAGS_COUNT: ConstantBuilder =
+    ConstantBuilder::new().with_delay(Duration::from_secs(5)).with_max_times(12);
 /// A call fails if none at all has been answered for this time. With 5 Mbit/s, 32 blocks take half of it.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// EC2 gives up a snapshot that gets no block for this time. It is the lowest value that EC2 accepts.
@@ -232,13 +235,17 @@ fn checksum(block: &[u8]) -> String {
     base64::encode(Sha256::digest(block))
 }
 
-/// Makes a call that writes to a snapshot that was just started, and repeats it while that doesn't exist yet.
+/// Makes a call that writes to a snapshot that was just started, and repeats it until that and its tags exist.
 async fn write<T, Call: Future<Output = Result<T, AwsError>>>(
     operation: &'static str,
     call: impl Fn() -> Call,
 ) -> Result<T, AwsError> {
     let attempts = || retry(operation, &call);
-    attempts.retry(UNTIL_IT_EXISTS).when(|error| error.cause == Some(Cause::SnapshotMissing)).await
+    let once_it_exists = || attempts.retry(UNTIL_IT_EXISTS).when(|error| error.cause == Some(Cause::SnapshotMissing));
+    once_it_exists
+        .retry(UNTIL_TAGS_COUNT)
+        .when(|error| error.is("AccessDeniedException") && !error.is_about_key())
+        .await
 }
 
 /// Repeats a call after temporary errors.

@@ -180,6 +180,11 @@ impl AwsError {
         }
     }
 
+    /// Whether IAM or a policy of the organization has denied the call.
+    pub fn is_denied(&self) -> bool {
+        ["UnauthorizedOperation", "AccessDenied", "AccessDeniedException"].iter().any(|code| self.is(code))
+    }
+
     /// Whether AWS has answered with this error code.
     pub fn is(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use backon::Retryable;
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::ebs::{CALLS_MAX, Ebs};
+use etcd_backup_aws::ebs::{CALLS_MAX, Ebs, UNTIL_TAGS_COUNT};
 use etcd_backup_backups::file::{Hasher, sha256};
 use etcd_backup_backups::{BlocksChecksum, Catalog, EbsReader, OpenBackup, OpenError, run_blocking};
 use etcd_backup_core::backup::Source;
@@ -184,13 +185,17 @@ async fn snapshot(
 pub async fn read_back(aws: &Aws, restore: &mut Restore, key: &MemberKey) -> Result<(), Problem> {
     let new = restore.volumes.get_mut(key).expect("it gets a volume");
     let snapshot = new.snapshot.as_ref().expect("it is written");
-    let found = EbsReader::read(aws, snapshot, |volume| {
-        let mut hasher = Hasher::default();
-        let (_, blocks) = volume.with_checksum(|| copy_database(volume, &mut hasher))?;
-        let database = hasher.finish();
-        Ok(Checksums { database, blocks })
-    });
-    let found = match found.await {
+    let read = || {
+        EbsReader::read(aws, snapshot, |volume| {
+            let mut hasher = Hasher::default();
+            let (_, blocks) = volume.with_checksum(|| copy_database(volume, &mut hasher))?;
+            let database = hasher.finish();
+            Ok(Checksums { database, blocks })
+        })
+    };
+    let is_denied =
+        |error: &OpenError| matches!(error, OpenError::Aws(error) if error.is_denied() && !error.is_about_key());
+    let found = match read.retry(UNTIL_TAGS_COUNT).when(is_denied).await {
         Err(OpenError::Aws(error)) => return Err(Problem::WriteRefused(error)),
         found => found.ok(),
     };
