@@ -37,7 +37,7 @@ pub struct Object {
 /// Why a stored value can't be shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Unreadable {
-    /// Only the API server has the key.
+    /// The API server has encrypted it, and this crate doesn't decrypt.
     #[error("encrypted at rest")]
     Encrypted,
     /// For example CBOR, or an object that is far larger or deeper than real ones. An API server may be able to read

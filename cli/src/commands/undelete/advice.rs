@@ -143,7 +143,7 @@ impl Advice<'_> {
         let mut lines = under("Left out:", self.grouped(notes).map(|line| format!("  {line}")));
         let mut reasons = objects.map(|one| &one.reason);
         if reasons.any(|reason| matches!(reason, Reason::Unreadable(Unreadable::Encrypted))) {
-            lines.push("Only the API server can decrypt objects. Create them anew, or use restore --at.".into());
+            lines.push("etcd-backup doesn't decrypt objects. Create them anew, or use restore --at.".into());
         }
         lines
     }
