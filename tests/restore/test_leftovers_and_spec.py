@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from harness.invariants import assert_runs_on, volumes_of
+from harness.emulated_aws.ec2 import tag_list
+from harness.invariants import assert_runs_on, invoke_offered, volumes_of
 from harness.restore_helpers import group_of, plan, small_cluster
 from harness.shell import run_bash
 
@@ -75,3 +76,17 @@ def test_a_restore_ends_although_a_stray_snapshot_names_another_etcd_cluster(aws
     assert answer["stage"] == "done" and "If the cluster has no etcd cluster cilium" in warning
     cluster.lose_volumes("cilium/a")
     assert_runs_on(aws, cluster, {"main/a": volumes_of(answer)["main/a"]})
+
+
+def test_a_plan_for_a_new_cluster_names_the_copies_from_another_region(aws, cluster):
+    [original] = cluster.back_up().values()
+    tags = [{"ResourceType": "snapshot", "Tags": tag_list(aws.ec2.tags[original])}]
+    copy = aws.boto("ec2").copy_snapshot(SourceRegion=aws.region, SourceSnapshotId=original, TagSpecifications=tags)
+    assert plan(aws, cluster)["warnings"] == []
+
+    aws.boto("ec2").delete_snapshot(SnapshotId=original)
+    aws.advance(minutes=5)
+    cluster.back_up()
+    [warning] = plan(aws, cluster)["warnings"]
+    assert f"--backup {copy['SnapshotId']}" in invoke_offered(aws, warning)["text"]
+    assert plan(aws, cluster, backup=copy["SnapshotId"])["warnings"] == []

@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use etcd_backup_core::backup::{Backup, BackupMetadata};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
-use etcd_backup_core::cluster::{Volume, has_etcd_tag};
+use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
 use etcd_backup_core::ids::RestoreId;
 use etcd_backup_core::restore::{Data, Plan, Problem, SurvivingData, Versions, Warning, fits};
 use etcd_backup_core::state::ClusterState;
@@ -39,6 +39,9 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     if is_created_again(situation, &backup) {
         warnings.extend(encryption_config_warning(situation, &backup, data.as_ref()));
         warnings.push(Warning::NewKeys);
+    }
+    if situation.event.wants_newest() && has_older_copies(situation) {
+        warnings.push(Warning::OlderCopies);
     }
     let unfinished = situation.origins().map(|origin| origin.restore).unique();
     warnings.extend(unfinished.take(3).map(Warning::TakesOver));
@@ -97,6 +100,13 @@ fn is_created_again(situation: &Situation, backup: &Backup) -> bool {
     let is_etcd = |volume: &&Volume| has_etcd_tag(&volume.tags) || volume.tags.contains_key(REPLACED_BY);
     inventory.state_store.keys_written_at > Some(backup.at)
         && inventory.volumes.iter().filter(is_etcd).any(|volume| !volume.is_from_snapshot && volume.created > backup.at)
+}
+
+/// Whether the oldest snapshot of a cluster that was never restored is a copy, as DLM makes them for a second Region.
+fn has_older_copies(situation: &Situation) -> bool {
+    let of_main = situation.inventory.snapshots.iter().filter(|snapshot| snapshot.may_be_of_main());
+    let oldest = of_main.min_by_key(|snapshot| (snapshot.started, snapshot.is_copy()));
+    oldest.is_some_and(Snapshot::is_copy) && situation.cluster().restored_at().is_none()
 }
 
 /// A warning if the backup has encrypted objects, and the API server will have no key at all.

@@ -27,6 +27,7 @@ pub enum Warning {
     // A cluster that was deleted and created again
     NoEncryptionConfig(Vec<String>),
     NewKeys,
+    OlderCopies,
     // Copies of volumes
     Copies,
     CopiesNotGood(Unusable),
@@ -112,6 +113,11 @@ impl Warning {
                  - Renew each Secret that has a service account's token. Set NAMESPACE and NAME for it:\n\
                  kubectl patch secret --namespace \"$NAMESPACE\" \"$NAME\" -p '{\"data\":{\"token\":null}}'"
                 .to_owned(),
+            Self::OlderCopies => format!(
+                "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you name \
+                 it. If the cluster was created anew, its old data is in those. To see them:\n{}",
+                shell.etcd_backup("list", cluster)
+            ),
             Self::Copies => "The volumes are copied as they are. A member whose copy is older than the others may \
                  never become healthy. Afterwards, every node must be replaced, because it ignores changes."
                 .to_owned(),
