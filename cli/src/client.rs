@@ -118,14 +118,13 @@ impl<'a> Client<'a> {
     /// Sends an event about one restore. If there is none, this finds out whether the name of the cluster is wrong.
     pub async fn send_about(&self, restore: &RestoreArgs, action: Action) -> Result<Status, Failure> {
         let event = Event { restore_id: restore.id.clone(), ..Event::new(action, &restore.of.cluster) };
-        let mut response = self.send(&event).await;
+        let response = self.send(&event).await;
         let list = Event::new(Action::List, &restore.of.cluster);
-        if let Err(failure) = &mut response
-            && failure.is(ErrorKind::RestoreNotFound)
+        if response.as_ref().is_err_and(|failure| failure.is(ErrorKind::RestoreNotFound))
             && let Err(cause) = self.send::<BackupList<ListedBackup>>(&list).await
             && cause.is(ErrorKind::ClusterNotFound)
         {
-            failure.message += &format!("\n{}", cause.message);
+            return Err(cause);
         }
         response
     }

@@ -148,7 +148,7 @@ def test_the_output_of_each_command(aws, cluster, has_stack):
     policies = [json.loads(block) for block in blocks("docs/guides/security.md", "Run without a stack", "json")]
     permissions = aws.allow("etcd-backup", [ONLY_INVOKE] if has_stack else policies)
     runs = [
-        run(aws, line, code) for line, code in [("audit", 3 * has_stack), (f"status {NAME}", 1), (f"backup {NAME}", 0)]
+        run(aws, line, code) for line, code in [("audit", 3 * has_stack), (f"status {NAME}", 0), (f"backup {NAME}", 0)]
     ]
     assert [snapshot.status for snapshot in aws.ec2.snapshots.values()] == ["completed"]
     runs += [run(aws, line) for line in (f"list {NAME}", f"drill {NAME}")]
@@ -180,7 +180,8 @@ def test_json_is_the_functions_answer_or_its_error(aws, cluster, has_stack):
     assert answer_of(aws, "converge", 3)["outcome"] == "drifted"
     assert answer_of(aws, f"audit {NAME}", 3 * has_stack)["worst"] == ("critical" if has_stack else "warning")
     assert answer_of(aws, f"backup {NAME}")["backups"][0]["id"] in aws.ec2.snapshots
-    error = answer_of(aws, f"status {NAME}", 1)
+    assert answer_of(aws, f"status {NAME}")["stage"] is None
+    error = answer_of(aws, f"status {NAME} --id r-000000000000", 1)
     assert (error.keys(), error["errorType"]) == ({"errorType", "errorMessage"}, "RestoreNotFound")
 
     before = resources(aws)

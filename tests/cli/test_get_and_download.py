@@ -437,7 +437,7 @@ def test_get_names_the_missing_permission_and_offers_itself_again(aws):
     run = aws.command("get", cluster.name, "deployments", "web", "-n", "shop")
     assert run.returncode == 1
     assert "ebs:ListSnapshotBlocks" in run.stderr
-    assert run.stderr.splitlines()[-2:] == [
+    assert run.stderr.splitlines()[-3:-1] == [
         "When that is solved, try again:",
         f"etcd-backup get {cluster.name} deployments web -n shop --region eu-west-2",
     ]

@@ -16,7 +16,6 @@ PAGE = "docs/runbooks/deleted-cluster.md"
 BUCKET = "my-kops-state"
 STORE = f"s3://{BUCKET}"
 VARIABLES, LOOK, UNDELETE, IMPORT_KEYS, ENCRYPT, LIST, CHOOSE, CREATE_AND_WAIT, RESTORE, _ = blocks(PAGE)
-MARKERS, CREATE, UPDATE, PLAN = "delete-objects", "kops create cluster", "\nkops update cluster", "--dry-run"
 
 
 def make_cluster(aws, *, versions, snapshot=True):
@@ -44,10 +43,10 @@ def audit(aws, cluster):
     return aws.invoke("audit", {"clusters": [cluster.name]})
 
 
-def steps(text):
-    """Which of the steps a text has, in its order."""
-    assert "--zone" not in text and "nobody may run" not in text, text
-    return re.findall("|".join([MARKERS, CREATE, UPDATE, PLAN]), text)
+def leads_to_page(text):
+    """Whether a text names the page, and has no command that would do harm if the cluster is only elsewhere."""
+    assert not re.search("--zone|nobody may run|delete-objects|kops create cluster|\nkops update", text), text
+    return "explain deleted-cluster" in text
 
 
 def paste(aws, script):
@@ -78,13 +77,13 @@ def test_the_way_with_versions_needs_no_snapshot_and_no_stack(aws):
     for command in ("restore", "audit"):
         refused = aws.command(command, cluster.name, "--state", STORE)
         assert refused.returncode == 1 and "name kops's state store" not in refused.stderr
-        assert steps(re.sub(r"\n +", "\n", refused.stderr)) == [MARKERS, UPDATE, PLAN]
+        assert "If it was deleted" in refused.stderr and "explain ClusterNotFound" in refused.stderr
 
     assert "Enabled" in run_bash(aws, VARIABLES + LOOK)
     paste(aws, VARIABLES + UNDELETE)
     assert files(aws) == before
     found = json.loads(aws.command("audit", cluster.name, "--state", STORE, "-o", "json").stdout)
-    assert found["clusters"][0]["backups"] == 2 and steps(found["text"]) == [UPDATE, PLAN]
+    assert found["clusters"][0]["backups"] == 2 and leads_to_page(found["text"])
 
     newest = json.loads(aws.command("list", cluster.name, "--state", STORE, "-o", "json").stdout)["backups"][0]
     printed = follow(aws, cluster, newest["id"], boot=lambda: None)
@@ -97,7 +96,8 @@ def test_the_way_without_versions(aws, boot_seconds):
     cluster = make_cluster(aws, versions=False)
     [snapshot] = [id for id in aws.ec2.snapshots if "k8s.io/etcd/main" in aws.ec2.tags[id]]
     cluster.delete_by_kops(STORE)
-    assert steps(refusal(plan, aws, cluster).message) == steps(audit(aws, cluster)["text"]) == [CREATE, UPDATE, PLAN]
+    for text in (refusal(plan, aws, cluster).message, audit(aws, cluster)["text"]):
+        assert "keeps no versions" in text and leads_to_page(text)
     assert "Enabled" not in run_bash(aws, VARIABLES + LOOK)
     assert run_bash(aws, f'{VARIABLES}kops() {{ echo "$@"; }}\n{IMPORT_KEYS}{ENCRYPT}').count(cluster.name) == 4
 
@@ -137,12 +137,12 @@ def test_what_the_audit_sees_overrules_an_older_check_until_the_deletion_counts_
     assert (found["clusters"][0]["restorable"], status["cluster_state"]) == (False, "deleted")
     assert [finding["kind"] for finding in found["findings"]] == ["volume_missing"]
     for text in (found["text"], refused.message, status["text"]):
-        assert "was deleted" in text and steps(text) == [MARKERS, UPDATE, PLAN]
+        assert "was deleted" in text and "Don't run kops create" in text and leads_to_page(text)
 
     aws.fail("s3", "GetBucketVersioning", code="AccessDenied", status=403)
-    assert "It is unknown whether the bucket" in refusal(plan, aws, cluster).message
+    assert "Don't run kops create" in refusal(plan, aws, cluster).message
     without_store = refusal(plan, aws, cluster, settings={"STATE_STORE": "none"}).message
-    assert "weren't looked for" in without_store and steps(without_store) == [CREATE, UPDATE, PLAN]
+    assert "weren't looked for" in without_store and leads_to_page(without_store)
 
     aws.advance(days=4)
     named = audit(aws, cluster)
@@ -150,12 +150,12 @@ def test_what_the_audit_sees_overrules_an_older_check_until_the_deletion_counts_
     assert "how to bring it back" in named["text"]
 
 
-def test_the_printed_line_only_brings_back_the_files_that_were_lost_with_the_keys(aws):
+def test_the_page_only_brings_back_the_files_that_were_lost_with_the_keys(aws):
     cluster = make_cluster(aws, versions=True)
     before = files(aws)
     for key in before:
         aws.boto("s3").delete_object(Bucket=BUCKET, Key=key)
-    [line] = re.findall("^aws s3api .*", refusal(plan, aws, cluster).message, re.MULTILINE)
-    paste(aws, line)
+    assert leads_to_page(refusal(plan, aws, cluster).message)
+    paste(aws, VARIABLES + UNDELETE)
     assert files(aws) == before
     assert plan(aws, cluster)["stage"] == "planned"

@@ -244,7 +244,7 @@ def test_a_named_snapshot_only_needs_the_tag_of_its_cluster(aws, source):
     assert_runs_on(aws, cluster, volumes_of(answer))
 
 
-def test_the_command_for_a_snapshot_without_tags_plans_its_restore(aws):
+def test_a_snapshot_without_tags_can_be_named(aws):
     cluster = aws.cluster(etcd_clusters=("main",))
     snapshots = cluster.back_up()
     cluster.lose_volumes()
@@ -252,9 +252,11 @@ def test_the_command_for_a_snapshot_without_tags_plans_its_restore(aws):
         aws.ec2.tags[id].clear()
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster)
-    assert error.value.type == "NoBackup"
-    printed = run_commands(aws, f"SNAPSHOT={snapshots['main/a']}\n{error.value.message}", "SNAPSHOT|aws |etcd-backup ")
-    assert re.search("^Plan r-", printed, re.MULTILINE)
+    assert error.value.type == "NoBackup" and "other Regions" in error.value.message
+    with pytest.raises(FunctionError) as error:
+        plan(aws, cluster, backup=snapshots["main/a"])
+    run_commands(aws, error.value.message)
+    assert plan(aws, cluster, backup=snapshots["main/a"])["stage"] == "planned"
 
 
 def test_the_command_for_an_archived_snapshot_makes_it_readable(aws):

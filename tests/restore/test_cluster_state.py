@@ -60,6 +60,7 @@ def test_the_status_after_ctrl_c_begins_with_the_pause_the_state_and_how_to_resu
         paused, _, resume = status["text"].splitlines()[:3]
         assert "is paused" in paused and "down" in paused and status["cluster_state"] == "between_volumes"
         assert f"--id {status['restore_id']} --yes" in resume and "--force" not in status["text"]
+    assert resume in local_answer(aws, "cancel")["errorMessage"]
 
 
 def test_a_cluster_that_came_back_after_the_command_was_killed_runs_on_the_new_volumes(aws, cluster):
@@ -109,7 +110,7 @@ def test_a_healthy_etcd_is_reported_although_a_zone_gets_no_node(aws):
 def test_without_a_backup_by_kops_the_health_is_only_unconfirmed(aws, cluster):
     aws.after_attaching.clear()
     done = aws.plan_and_restore({"cluster": NAME})
-    assert "could not be confirmed" in done["summary"] and "write to S3" in done["text"]
+    assert "could not be confirmed" in done["summary"] and "made no backup" in done["text"]
     assert "isn't healthy" not in done["text"]
 
 

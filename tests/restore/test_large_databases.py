@@ -38,7 +38,7 @@ def test_a_plan_that_needs_more_than_the_disk_of_lambda_offers_local_and_there_i
         error = refusal(plan, aws, cluster)
         assert error.type == "DiskTooSmall"
         needed = int(re.search(r"needs (\d+) MiB .* room for 15 MiB", error.message)[1])
-        _, *offered = shlex.split(error.message.splitlines()[-1])
+        _, *offered = shlex.split(error.message.splitlines()[-2])
         assert {"--local", "--dry-run"} <= set(offered)
 
         here = aws.command(*offered, environment={"TMPDIR": str(disk)})

@@ -200,7 +200,7 @@ def test_cancel_is_refused_while_control_plane_nodes_are_replaced(aws, cluster):
     aws.wait(until=lambda: "TerminateInstances" in changes(aws))
     error = refusal(ask, aws, cluster, "cancel")
     assert error.type == "RestoreInProgress"
-    assert invoke_offered(aws, error.message)["stage"] == "planned"
+    assert invoke_offered(aws, error.message)["restore_id"] == event["restore_id"]
     assert_runs_on(aws, cluster, volumes_of(running.result()))
     assert refusal(ask, aws, cluster, "cancel").type == "RestoreNotFound"
 

@@ -45,7 +45,7 @@ def back_up_with(aws, cluster, directory, objects):
 
 
 @pytest.mark.parametrize(
-    "action", ["ec2:CreateVolume", "ec2:CreateTags", "ec2:DeleteTags", "tags of etcd", "volumes without encryption"]
+    "action", ["ec2:CreateVolume", "ec2:CreateTags", "ec2:DeleteTags", "tags of etcd", "control policy"]
 )
 def test_a_plan_is_refused_if_the_organization_denies(aws, action):
     cluster = small_cluster(aws)
@@ -59,9 +59,9 @@ def test_a_plan_is_refused_if_the_organization_denies(aws, action):
         statements.append({"Effect": "Deny", "Action": "ec2:CreateTags", "Resource": "*", "Condition": condition})
         aws.allow("restore", [{"Statement": statements}])
         words = "perform: ec2:CreateTags"
-    elif action == "volumes without encryption":
-        aws.fail("ec2", "CreateVolume", code="UnauthorizedOperation", status=403)
-        words = "--kms-key"
+    elif action == "control policy":
+        words = "with an explicit deny in a service control policy"
+        aws.fail("ec2", "CreateVolume", code="UnauthorizedOperation", status=403, message=words)
     else:
         words = deny(aws, action)
     error = refusal(ask, aws, cluster, "plan")
@@ -69,8 +69,8 @@ def test_a_plan_is_refused_if_the_organization_denies(aws, action):
     assert "Encoded" not in error.message
     if action == "ec2:CreateVolume":
         assert ":volume/* with an explicit deny in an identity-based policy. (UnauthorizedOperation)" in error.message
-    if action in ("ec2:CreateVolume", "volumes without encryption"):
-        assert error.message.index("A permission is probably missing") < error.message.index("KMS")
+    permission = {"tags of etcd": "ec2:CreateTags", "control policy": "ec2:CreateVolume"}.get(action, action)
+    assert f"\nAllow {permission}," in error.message and "kms" not in error.message.lower()
     assert not changes(aws) and resources(aws) == before
 
 

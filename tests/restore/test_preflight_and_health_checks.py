@@ -158,10 +158,8 @@ def test_a_backup_from_before_an_upgrade_gets_the_steps_in_the_right_order(aws, 
     for backup in backups:
         [warning] = ask(aws, cluster, "plan", backup=backup)["warnings"]
         assert all(version in warning for version in (["1.33", "1.34"] if etcd == "3.5.21" else ["3.5", "3.6"]))
-        assert re.search(
-            "kops edit cluster.*kops update cluster.* --yes.*restore.*nodes", warning, re.DOTALL | re.IGNORECASE
-        )
-        assert re.search("rolling.update", warning)
+        assert "Before you restore, give kops the old version, without a rolling update" in warning
+        assert warning.endswith("explain failed-upgrade")
 
 
 def test_the_version_of_etcd_in_a_backup_of_kops_is_the_one_that_ran(aws):
@@ -170,7 +168,7 @@ def test_the_version_of_etcd_in_a_backup_of_kops_is_the_one_that_ran(aws):
     aws.advance(minutes=15)
     cluster.back_up_by_kops(STORE, etcd="3.4.13")  # its `clusterSpec` wants 3.5 already
     [warning] = ask(aws, cluster, "plan")["warnings"]
-    assert "3.4" in warning and "kops edit cluster" in warning
+    assert "3.4" in warning and "upgraded" in warning
 
 
 # The state store
@@ -190,7 +188,7 @@ def test_control_plane_nodes_stay_if_the_folder_in_the_state_store_is_deleted(aw
     assert (answer["stage"], answer["problem_type"]) == ("creating_volumes", "StateStoreUnsafe")
     error = refusal(ask, aws, cluster, "plan")
     assert error.type == "StateStoreUnsafe"
-    assert "another state store" in error.message and "list-object-versions" in error.message
+    assert f"{STORE} has no files" in error.message and "delete" not in error.message
     assert (cluster.volumes, cluster.control_plane_nodes) == before
 
 

@@ -35,9 +35,9 @@ def test_a_volume_that_fails_is_created_again(aws, outcome):
     cluster.back_up()
     old = cluster.volumes
     aws.next_volumes = ["available", outcome]
-    assert "KMS key" in problem_of(aws, event_to_apply(plan(aws, cluster)))
+    assert "have failed" in problem_of(aws, event_to_apply(plan(aws, cluster)))
     assert_runs_on(aws, cluster, old)
-    assert any("KMS key" in message["message"] for message in aws.messages)
+    assert any("have failed" in message["message"] for message in aws.messages)
     aws.advance(minutes=100)
     audit = aws.invoke("audit", {})["text"]
     assert "has stopped" in invoke_offered(aws, audit.partition("See how to finish the restore")[2])["text"]
@@ -199,8 +199,7 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
         pattern = refuse(operation, count=2 if operation == "CreateVolume" else 1)
         problem = problem_of(aws, event)
         assert re.search(pattern, problem)
-        if operation == "CreateVolume":
-            assert "--kms-key" in problem, "the organization may forbid unencrypted volumes"
+        assert f"Allow {services[operation]}:{operation}," in problem
     assert aws.restore(event)["stage"] == "done"
 
 
@@ -290,7 +289,7 @@ REFUSED = {
     "unknown restore to go back": (nothing, {"backup": "r-0"}, "RestoreNotFound", "r-0"),
     "never restored": (nothing, {"action": "status"}, "RestoreNotFound", "never restored"),
     "unknown cluster": (nothing, {"cluster": "k8s.mycompany.com"}, "ClusterNotFound", "Region"),
-    "no snapshot": (delete_snapshots, {}, "NoBackup", "Recycle Bin"),
+    "no snapshot": (delete_snapshots, {}, "NoBackup", "take a backup"),
     "too early": (nothing, {"at": "2026-11-01T00:00:00Z"}, "NoBackup", "from 2026-11-01"),
     "damaged": (damage_backups, {}, "NoBackup", "no good backup"),
     "no control-plane nodes": (
@@ -316,10 +315,31 @@ def test_a_refusal_changes_nothing(aws, arrange, event, error, message):
     with pytest.raises(FunctionError, match=message) as refused:
         aws.invoke("restore", {"cluster": cluster.name, **event})
     assert refused.value.type == error
+    assert re.search(f"\nMore: etcd-backup explain ({error}|deleted-cluster)$", refused.value.message)
     # What was found in the backups is remembered.
     assert {call.operation for call in writes(aws)} <= {"UpdateItem"}
     if re.search("^etcd-backup ", refused.value.message, re.MULTILINE):
         run_commands(aws, refused.value.message, "etcd-backup ")
+
+
+@pytest.mark.parametrize("name", ["k8s", "k8s.mycompany.tdl"])
+def test_a_short_or_mistyped_name_only_gets_the_right_one(aws, name):
+    cluster = small_cluster(aws)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    what, _ = refusal(aws.invoke, "restore", {"cluster": name}).message.splitlines()
+    assert what.endswith(f"Did you mean {cluster.name}?")
+
+
+@pytest.mark.parametrize("command", ["restore", "backup", "drill"])
+def test_a_cluster_in_another_region_does_not_count_as_deleted(aws, command):
+    cluster = small_cluster(aws)
+    store = cluster.write_control_files("my-kops-state")
+    cluster.write_spec(store, more={"subnets": [{"name": "a", "zone": "us-east-1a"}]})
+    lose_control_plane(aws, cluster)
+    aws.settings["STATE_STORE"] = store
+    what, again, _ = aws.command(command, cluster.name).stderr.partition("Error: ")[2].splitlines()
+    assert what.startswith(f"{cluster.name} is in us-east-1")
+    assert re.fullmatch(f"etcd-backup {command} {cluster.name} (--dry-run )?--region us-east-1", again)
 
 
 def attach_second_volume(aws, cluster):

@@ -185,7 +185,7 @@ def test_the_status_names_a_group_that_cannot_launch_a_control_plane_node(aws):
     aws.zones_without_capacity = {"eu-west-2a"}
     begin(aws, cluster, timeout_seconds=540).result()
     [warning] = status_of(aws, cluster)["warnings"]
-    assert "have no control-plane node" in warning and warning.endswith(f"--auto-scaling-group-name {group.name}")
+    assert "have no control-plane node" in warning and f"--auto-scaling-group-name {group.name}\n" in warning
     run_commands(aws, warning)
 
 
@@ -269,6 +269,7 @@ def test_the_rollback_is_a_restore_of_the_replaced_data(aws):
     *_, last = aws.ec2.snapshots.values()
     last.status = "error"  # one of the three is enough
     planned = invoke_offered(aws, restored["text"].partition("go back")[2])
+    assert f"to roll back the restore {restored['restore_id']}" in planned["text"].splitlines()[0]
     back = apply(aws, planned)
     assert back["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(back))
@@ -402,7 +403,7 @@ def test_a_stopped_restore_need_not_lose_the_changes_since_its_backup(aws):
     with pytest.raises(FunctionError, match="may not terminate the control-plane nodes"):
         plan(aws, cluster)
     denied.count = 0
-    planned = invoke_offered(aws, status["text"].partition("another backup instead")[2])
+    planned = plan(aws, cluster)
     assert planned["backup"]["id"] in {backup["id"] for backup in taken["backups"]}
     answer = apply(aws, planned)
     assert answer["stage"] == "done"

@@ -251,6 +251,7 @@ def test_a_restore_is_refused_if_new_control_plane_nodes_could_not_boot(aws, clu
     cluster.back_up()
     if missing == "private keys":
         Store(aws, cluster).s3.delete_object(Bucket=BUCKET, Key=f"{cluster.name}/pki/private/kubernetes-ca/keyset.yaml")
-    with pytest.raises(FunctionError, match=f"{missing} .* can't boot") as error:
+    wanted = {"bucket": "bucket doesn't exist. Check its name", "private keys": "no private keys .* can't boot"}
+    with pytest.raises(FunctionError, match=wanted[missing]) as error:
         aws.plan_and_restore({"cluster": cluster.name}, settings=SETTINGS)
     assert error.value.type == "StateStoreUnsafe"

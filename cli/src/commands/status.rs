@@ -1,7 +1,9 @@
 //! `etcd-backup status`
 
 use clap::Args;
-use etcd_backup_core::restore::{Action, Stage};
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::restore::{Action, Event, Problem, Stage};
+use serde_json::json;
 
 use crate::args::RestoreArgs;
 use crate::client::Client;
@@ -19,7 +21,17 @@ pub struct Arguments {
 
 pub async fn run(Arguments { restore, watch }: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let response = client.send_about(&restore, Action::Status);
-    let mut status = client.during("Asking for the status", response).await?;
+    let mut status = match client.during("Asking for the status", response).await {
+        Err(failure) if failure.is(ErrorKind::RestoreNotFound) && restore.id.is_none() => {
+            let cluster = &restore.of.cluster;
+            let text = Problem::NeverRestored.error(&Event::new(Action::Status, cluster), &client.shell()).message;
+            client
+                .ui
+                .result(&json!({"action": Action::Status, "cluster": cluster, "stage": null, "text": text}), &text);
+            return Ok(Exit::Success);
+        }
+        status => status?,
+    };
     if watch && status.progress.is_some() {
         status = watch::until_over(&status, client).await?;
     }

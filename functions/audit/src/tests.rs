@@ -1020,8 +1020,7 @@ fn advice_on_backups() {
     "#);
     assert_snapshot!(text("a", has_no_backup), @r#"
     CRITICAL not_restorable: k8s can't be restored: k8s has no good backup.
-    Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a volume of the etcd cluster main will do. Copy it to this Region and account, and set the shell variable SNAPSHOT to its id. Then tag it, and try again:
-    aws ec2 create-tags --region eu-west-2 --resources $SNAPSHOT --tags 'Key=KubernetesCluster,Value=k8s' && etcd-backup restore k8s --dry-run --backup $SNAPSHOT --region eu-west-2
+    Look for snapshots in other Regions and accounts, and in the Recycle Bin.
 
     What to do:
     1. The check of 2026-11-22 07:00 UTC found this. Solve it, and check it again:
@@ -1059,6 +1058,7 @@ fn advice_on_policies_and_restores() {
     What to do:
     1. Create or enable the DLM policy:
     etcd-backup converge --yes --region eu-west-2
+    If other volumes already use the role dlm-lifecycle-role, first set the stack's parameter RoleName to a new name.
     "#);
     assert_snapshot!(text("a", |account| {
         account.policies.ours[0].state = "ERROR".to_owned();
@@ -1090,9 +1090,7 @@ fn advice_on_policies_and_restores() {
         restored(account, &[(Stage::ReplacingControlPlane, "22T06:50")]);
         records(account).restores.entries[0].problem = Some(Problem::VolumesFailed([MemberKey::new("main", "a")].into(), [].into()));
     }), @r#"
-    CRITICAL restore_unfinished: The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished. The new volumes of main/a or their snapshots have failed or no longer exist. Usually, the KMS key may not be used. Check the key's state and policy, and the stack's parameter KmsKeyArns. The next attempt creates new volumes.
-    If the old KMS key is gone, or unencrypted volumes are forbidden, name a key:
-    etcd-backup restore k8s --kms-key alias/aws/ebs --dry-run --region eu-west-2
+    CRITICAL restore_unfinished: The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished. The new volumes of main/a or their snapshots have failed or no longer exist. The next attempt creates new ones.
 
     What to do:
     1. See how to finish the restore. Until then, nobody may run kops update cluster, kops reconcile cluster or terraform apply:

@@ -17,7 +17,7 @@ use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{Catalog, OpenBackup};
 use etcd_backup_core::cluster::{Snapshot, Volume, by_member};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Outdated, Plan, Problem, Reason, Record, Restore};
+use etcd_backup_core::restore::{Action, Outdated, Plan, Problem, Reason, Record, Restore};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 
@@ -182,13 +182,14 @@ pub async fn cancel(
     loop {
         let now = Timestamp::now();
         let is_idle = record.is_idle(now);
+        let is_paused = record.latest().is_some_and(|latest| context.report(Action::Cancel).is_paused(&record, latest));
         let restore = record
             .entries
             .last_mut()
             .filter(|latest| latest.id() == id && latest.is_unfinished())
             .ok_or(Problem::NothingToCancel)?;
         if restore.has_touched_cluster && restore.problem.is_none() && !is_idle {
-            return Err(Problem::TooLateToCancel(id.clone(), restore.plan.backup.id.clone()));
+            return Err(Problem::TooLateToCancel { id: id.clone(), is_paused });
         }
         restore.problem = None;
         restore.cancel(Reason::Asked, now);

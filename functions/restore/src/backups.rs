@@ -13,6 +13,7 @@ use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::restore::{Action, BackupList, ClusterList, Event, ListedBackup, Problem, TakenSnapshot};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
+use etcd_backup_core::state::ClusterState;
 use futures::future::join_all;
 use itertools::Itertools;
 
@@ -195,8 +196,10 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
     let wanted = to_back_up(cluster, control_plane::volumes(aws, cluster).await?, settings);
     if wanted.is_empty() {
         // This fails if the name of the cluster is wrong.
-        Catalog::new(aws, settings, cluster).await?;
-        return Err(Problem::NothingToBackUp);
+        return Err(match Catalog::new(aws, settings, cluster).await?.state() {
+            ClusterState::Deleted(deletion) if deletion.other_region().is_some() => Problem::Deleted(deletion),
+            _ => Problem::NothingToBackUp,
+        });
     }
     let snapshots = wanted.into_iter().map(async |(key, volume, tags)| {
         Ok::<_, Problem>(TakenSnapshot {

@@ -182,12 +182,8 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let event = Event::read(&invocation.event)?;
     let mut response = respond(context, &event).await.map_err(|problem| problem.error(&event, context.shell));
     // A plan has this among what it has not looked at.
-    if let Some(offer) = context.shell.offer_local(|shell| event.command(shell)) {
-        match (&mut response, event.action) {
-            (Ok(Response::List(list)), _) => list.text += &format!("\n{offer}"),
-            (Err(error), Action::Plan | Action::List | Action::Drill) => error.message += &format!("\n{offer}"),
-            _ => {}
-        }
+    if let Ok(Response::List(list)) = &mut response {
+        list.text.extend(context.shell.offer_local(|shell| event.command(shell)).map(|offer| format!("\n{offer}")));
     }
     response
 }

@@ -105,7 +105,7 @@ impl Report<'_> {
             stage: Stage::Planned,
             cluster_state: state.map(|state| state.name().to_owned()),
             cluster_state_text: state.map(ClusterState::text),
-            problem: problem.map(|problem| problem.text(&plan.event, self.shell)),
+            problem: problem.map(|problem| format!("{}\n{}", problem.text(&plan.event, self.shell), problem.more())),
             problem_type: problem.map(Problem::kind),
             progress: None,
             healthy: None,

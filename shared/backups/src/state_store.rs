@@ -69,7 +69,7 @@ async fn read_one(
 
     let has_keys = keys.as_ref().is_ok_and(|keys| !keys.is_empty());
     let lost_files = if keys.as_ref().is_ok_and(BTreeMap::is_empty) {
-        Some(LostFiles { keeps_versions: s3::keeps_versions(aws, &home).await, folder: home })
+        Some(LostFiles { may_have_versions: s3::keeps_versions(aws, &home).await.unwrap_or(true), folder: home })
     } else {
         None
     };
@@ -78,6 +78,7 @@ async fn read_one(
     let has_files = has_keys || spec.is_some() || backup_stores.iter().any(BackupStore::exists);
     Ok(StateStore {
         found_in: if has_files { vec![store.clone()] } else { Vec::new() },
+        other_region: spec.as_ref().and_then(Spec::region).filter(|region| *region != aws.region()),
         spec,
         backup_stores,
         lost_files,

@@ -180,6 +180,16 @@ impl AwsError {
         }
     }
 
+    /// The words of AWS. After a denial, also the permission to allow, which may be another one than the call's.
+    pub fn text(&self) -> String {
+        if !self.is_denied() || self.advice.is_some() {
+            return self.to_string();
+        }
+        let named = self.message.split_once("not authorized to perform: ").map(|(_, rest)| rest);
+        let permission = named.and_then(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric() && c != ':').next());
+        format!("{self}\nAllow {}, and try again.", permission.unwrap_or(&self.operation))
+    }
+
     /// Whether IAM or a policy of the organization has denied the call.
     pub fn is_denied(&self) -> bool {
         ["UnauthorizedOperation", "AccessDenied", "AccessDeniedException"].iter().any(|code| self.is(code))

@@ -28,7 +28,7 @@ pub use self::response::{
     BackupList, ChosenBackup, ClusterList, ListedBackup, MemberStatus, Progress, Status, TakenSnapshot,
 };
 pub use self::step::{Leftovers, Stage, Step, Wait};
-pub use self::warning::{Versions, Warning};
+pub use self::warning::Warning;
 use crate::backup::Backup;
 use crate::error::AwsError;
 use crate::format::Truncated;

@@ -84,11 +84,6 @@ impl ShellCommand {
         Self(format!("{self} | {next}"))
     }
 
-    /// Adds a command that runs for each line of the output of this one, with the line in a variable.
-    pub fn for_each_line(self, variable: &'static str, body: Self) -> Self {
-        Self(format!("{self} | while read -r {variable}; do {body}; done"))
-    }
-
     /// Puts the output into a variable of the shell.
     pub fn into_variable(self, name: &'static str) -> Self {
         Self(format!("{name}=$({self})"))

@@ -10,7 +10,7 @@ mod unchecked;
 use jiff::Timestamp;
 
 pub use self::backup_store::{BACKUP, BackupStore, BackupStoreProblem, CREATED, KopsBackup, Risk, SPEC};
-pub use self::deletion::{Deletion, Files, LostFiles};
+pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
 pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
 pub use self::s3_prefix::S3Prefix;
 pub use self::spec::{EtcdClusterSpec, MemberSpec, Spec, minor_version, version};
@@ -27,6 +27,8 @@ pub struct StateStore {
     pub found_in: Vec<S3Prefix>,
     /// kops's spec. Old versions of kops don't write it.
     pub spec: Option<Spec>,
+    /// The Region in the spec, if it isn't the one of this invocation.
+    pub other_region: Option<String>,
     /// One for each etcd cluster. It may be empty.
     pub backup_stores: Vec<BackupStore>,
     /// The cluster's folder, if it has no private keys.
@@ -53,6 +55,9 @@ impl StateStore {
 
     /// Whether the private keys are there.
     pub fn files(&self) -> Files {
+        if let Some(region) = &self.other_region {
+            return Files::OtherRegion(region.clone());
+        }
         let unlisted = self.warnings.iter().find_map(|warning| match warning {
             StateStoreWarning::PrivateKeysUnknown(error) => Some(error),
             _ => None,
@@ -79,7 +84,7 @@ impl StateStore {
         let stores = self.found_in.len();
         match (&self.failure, stores, self.lost_files.clone().map(Box::new)) {
             (Some(error), ..) if error.is("NoSuchBucket") => Err(StateStoreError::NoBucket(error.clone())),
-            (None, 0, lost) if !self.searched.is_empty() => Err(StateStoreError::Empty(self.searched.clone(), lost)),
+            (None, 0, _) if !self.searched.is_empty() => Err(StateStoreError::Empty(self.searched.clone())),
             (_, 2.., _) => Err(StateStoreError::Several(self.found_in.clone())),
             (.., Some(lost)) => Err(StateStoreError::NoPrivateKeys(lost)),
             _ if !self.archived.is_empty() => Err(StateStoreError::FilesArchived(self.archived.clone())),

@@ -76,9 +76,10 @@ fn deleted(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
     let backups = ClusterSummary::new(context, cluster).latest();
     let message = format!("{name} has no etcd volumes any more. It has {backups}. {}", deletion.text());
     let next_step = format!(
-        "If {name} was deleted on purpose, do nothing: this finding ends 4 days after its last backup.\n{}{}",
+        "If {name} was deleted on purpose, do nothing: this finding ends 4 days after its last backup.\n{}{}\n{}",
         keep_snapshot(context, cluster, context.now).unwrap_or_default(),
-        deletion.recovery_steps(name, context.shell)
+        deletion.next_step(name, context.shell),
+        etcd_backup_core::format::more("deleted-cluster")
     );
     Some(Finding::critical(Kind::VolumeMissing, message, next_step))
 }

@@ -326,12 +326,12 @@ fn after_ten_minutes_every_step_says_what_to_look_at() {
     use After::*;
     for (after, advice) in [
         (Start, "--local"),
-        (Write, "describe-snapshots --region z1 --snapshot-ids snap-a"),
+        (Write, "AWS Health Dashboard"),
         (Completion, "--local"),
         (ReadBack, "CloudTrail"),
-        (Create, "describe-volumes --region z1 --volume-ids new-a"),
+        (Create, "AWS Health Dashboard"),
         (Creation, "CloudTrail"),
-        (AddName, "Values=main-a,main-b,main-c,new-a,new-b,new-c"),
+        (AddName, "CloudTrail"),
         (RecordControlPlane, "CloudTrail"),
         (Terminate, "--force"),
         (Snapshot, "CloudTrail"),
@@ -351,7 +351,7 @@ fn after_ten_minutes_every_step_says_what_to_look_at() {
         let error = AwsError::transient("ec2:DescribeVolumes", "no answer in time");
         state.restore.outage = Some((state.now, error));
         let status = status_of(&state);
-        assert!(status.contains("no answer in time\nIt is tried again. Check the network"), "{status}");
+        assert!(status.contains("no answer in time\nIt is tried again."), "{status}");
     }
 }
 
@@ -369,6 +369,7 @@ fn people_are_told_what_a_restore_waits_for() {
     EC2 is terminating the old control-plane nodes i-a, i-b, i-c
     This takes unusually long. To speed it up:
     aws ec2 terminate-instances --region z1 --force --instance-ids i-a i-b i-c
+    More: etcd-backup explain lost-cluster
     ");
 }
 

@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Data, Plan, Problem, SurvivingData, Versions, Warning, fits};
+use etcd_backup_core::restore::{Data, Plan, Problem, SurvivingData, Warning, fits};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{Spec, minor_version, version};
 use itertools::Itertools;
@@ -119,26 +119,18 @@ fn encryption_config_warning(situation: &Situation, backup: &Backup, data: Optio
 /// Warnings if the backup has another minor version of Kubernetes or etcd than the control-plane nodes will start.
 fn version_warnings(metadata: &BackupMetadata, spec: &Spec) -> Vec<Warning> {
     let of_etcd = spec.main().and_then(|main| main.version.as_ref());
-    let differing = |order: Ordering| {
-        let compare = |in_backup: &Option<String>, in_spec: Option<&String>| {
-            let in_backup = in_backup.clone()?;
-            let in_spec = version(in_spec?)?;
-            (minor_version(&in_backup).cmp(&minor_version(&in_spec)) == order)
-                .then_some(Versions { in_backup, in_spec })
-        };
-        (
-            compare(&metadata.kubernetes_version, spec.kubernetes_version.as_ref()),
-            compare(&metadata.etcd_version, of_etcd),
-        )
+    let versions = [
+        ("Kubernetes", &metadata.kubernetes_version, spec.kubernetes_version.as_ref()),
+        ("etcd", &metadata.etcd_version, of_etcd),
+    ];
+    let differences = |order: Ordering| {
+        let differing = versions.iter().filter_map(|(name, in_backup, in_spec)| {
+            let (in_backup, in_spec) = (in_backup.as_ref()?, version(in_spec.as_ref()?)?);
+            (minor_version(in_backup).cmp(&minor_version(&in_spec)) == order)
+                .then(|| format!("the backup has {name} {in_backup}, but kops's spec has {in_spec}"))
+        });
+        differing.reduce(|a, b| format!("{a}; {b}"))
     };
-    let mut warnings = Vec::new();
-    let (kubernetes, etcd) = differing(Ordering::Less);
-    if kubernetes.is_some() || etcd.is_some() {
-        warnings.push(Warning::BeforeUpgrade { kubernetes, etcd });
-    }
-    let (kubernetes, etcd) = differing(Ordering::Greater);
-    if kubernetes.is_some() || etcd.is_some() {
-        warnings.push(Warning::NewerThanSpec { kubernetes, etcd });
-    }
-    warnings
+    let older = differences(Ordering::Less).map(Warning::OlderThanSpec);
+    older.into_iter().chain(differences(Ordering::Greater).map(Warning::NewerThanSpec)).collect()
 }

@@ -230,9 +230,9 @@ fn only_another_minor_version_is_an_upgrade() {
         })
     };
     assert_snapshot!(with("1.34.9", "3.6.9"), @"main-a");
-    assert_snapshot!(with("v1.35.0", "3.6.5"), @"main-a ! BeforeUpgrade:kubernetes:in_backup:1.34.3,in_spec:1.35.0,etcd:null");
-    assert_snapshot!(with("1.34.3", "3.7.0"), @"main-a ! BeforeUpgrade:kubernetes:null,etcd:in_backup:3.6.5,in_spec:3.7.0");
-    assert_snapshot!(with("1.34.3", "3.5.21"), @"main-a ! NewerThanSpec:kubernetes:null,etcd:in_backup:3.6.5,in_spec:3.5.21");
+    assert_snapshot!(with("v1.35.0", "3.6.5"), @"main-a ! OlderThanSpec:the backup has Kubernetes 1.34.3, but kops's spec has 1.35.0");
+    assert_snapshot!(with("1.34.3", "3.7.0"), @"main-a ! OlderThanSpec:the backup has etcd 3.6.5, but kops's spec has 3.7.0");
+    assert_snapshot!(with("1.34.3", "3.5.21"), @"main-a ! NewerThanSpec:the backup has etcd 3.6.5, but kops's spec has 3.5.21");
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn an_unsafe_state_store_prevents_a_plan() {
     assert_snapshot!(without(0, SPEC), @"main-a ! StateStore:BackupStore:fault:SpecMissing");
     assert_snapshot!(plan(old, |c, _| c.state_store.backup_stores[0].files.extend(["control/1/_command.json".into()])), @"StateStoreUnsafe");
     assert_snapshot!(plan(old, |c, _| c.state_store.found_in.clear()), @"StateStoreUnsafe");
-    assert_snapshot!(plan(old, |c, _| c.state_store.lost_files = Some(LostFiles { folder: c.state_store.found_in[0].clone(), keeps_versions: Ok(true) })), @"StateStoreUnsafe");
+    assert_snapshot!(plan(old, |c, _| c.state_store.lost_files = Some(LostFiles { folder: c.state_store.found_in[0].clone(), may_have_versions: true })), @"StateStoreUnsafe");
     let unread = plan(old, |c, _| c.state_store.failure = Some(AwsError::transient("s3:ListBucket", "down")));
     assert!(unread.starts_with("main-a ! StateStore:Unread"), "{unread}");
 }

@@ -1,11 +1,12 @@
 //! What people should do before, during and after a restore.
 
 use etcd_backup_core::cluster::tags::volume_name;
-use etcd_backup_core::format::{NO_KOPS, list};
+use etcd_backup_core::format::{NO_KOPS, list, more};
 use etcd_backup_core::ids::{BackupId, MAIN};
 use etcd_backup_core::restore::{Action, Drift, Event, MovedVolume, Plan, Restore, Stage, SurvivingData};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, Lack};
+use etcd_backup_core::state_store::Deletion;
 
 /// The command that applies a plan, or resumes its restore.
 pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
@@ -15,7 +16,7 @@ pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
 /// The steps after a plan that can be applied.
 pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> {
     if let ClusterState::Deleted(deletion) = state {
-        return vec![deletion.recovery_steps(plan.cluster(), shell)];
+        return vec![after_deletion(deletion, plan, shell)];
     }
     let mut steps = Vec::new();
     if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
@@ -39,7 +40,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> 
 /// The steps for the latest restore of a record.
 pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<String> {
     if let Some(ClusterState::Deleted(deletion)) = state {
-        return vec![deletion.recovery_steps(restore.plan.cluster(), shell)];
+        return vec![after_deletion(deletion, &restore.plan, shell)];
     }
     let new_plan = shell.plan(restore.plan.cluster());
     let is_in_use = state.is_some_and(|state| restore.is_in_use(state));
@@ -73,6 +74,10 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     }
 }
 
+fn after_deletion(deletion: &Deletion, plan: &Plan, shell: &Shell) -> String {
+    format!("{}\n{}", deletion.next_step(plan.cluster(), shell), more("deleted-cluster"))
+}
+
 fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<String> {
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
     let mut steps = vec![format!("Until it is done, {NO_KOPS}.")];
@@ -94,11 +99,8 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     } else if may_have_newer_data && state.is_some() {
         steps.push("When it resumes, all changes since the backup are lost.".to_owned());
     }
-    let plan = shell.plan(restore.plan.cluster());
-    let cancel = command("cancel");
-    steps.push(format!("To restore another backup instead, add --backup or --at, and apply the new plan:\n{plan}"));
     if !restore.has_touched_cluster {
-        steps.push(format!("To end it without changing the cluster:\n{cancel}"));
+        steps.push(format!("To end it without changing the cluster:\n{}", command("cancel")));
     }
     steps
 }
@@ -121,13 +123,6 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<String> {
     let left_out = list(members.filter(|key| !restore.volumes.contains_key(key)));
     if !left_out.is_empty() {
         steps.push(format!("If the cluster should have {left_out} again:\n{}", ShellCommand::kops_update(cluster)));
-    }
-    if plan.event.kms_key_id.is_some() {
-        steps.push(
-            "If the etcd volumes were not encrypted before, set encryptedVolume: true for the etcd members with kops \
-             edit cluster. Otherwise kops update cluster fails."
-                .to_owned(),
-        );
     }
     if restore.rollback.values().any(Option::is_some) {
         let back = Event {

@@ -1,7 +1,7 @@
 //! Says what a running restore is doing, and what to look at if it makes no progress.
 
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::format::{count, list, utc};
+use etcd_backup_core::format::{count, list, more, utc};
 use etcd_backup_core::restore::{Progress, Restore, Step, Wait};
 use etcd_backup_core::shell::Shell;
 use itertools::Itertools;
@@ -90,73 +90,33 @@ pub fn delay(restore: &Restore, shell: &Shell, has_schedule: bool, now: Timestam
     if let Some((since, error)) = restore.long_outage(now).or(outage) {
         // Each attempt has another request ID, which is in the log. Without it, the warning stays the same.
         let error = AwsError { request_id: None, ..error.clone() };
-        let (what, look_at) = match error.code {
-            Some(_) => ("refused", "the quotas of the account"),
-            None => ("not answered", "the network"),
-        };
+        let what = if error.code.is_some() { "refused" } else { "not answered" };
         return Some(format!(
-            "Since {}, AWS has {what} this: {error}\nIt is tried again. Check {look_at}, and look at the AWS Health \
-             Dashboard.",
-            utc(*since)
+            "Since {}, AWS has {what} this: {error}\nIt is tried again.\n{}",
+            utc(*since),
+            more("AwsError")
         ));
     }
     let advice = match &restore.step {
-        Some(Step::Wait(wait)) => about_wait(restore, wait, shell),
-        None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) => about_transfer(has_schedule).to_owned(),
-        Some(_) => about_repeated_step(restore, shell),
-    };
-    is_slow.then(|| format!("This takes unusually long. {advice}"))
-}
-
-fn about_wait(restore: &Restore, wait: &Wait, shell: &Shell) -> String {
-    let activities = shell.scaling_activities();
-    match wait {
-        Wait::Snapshots(keys) => {
-            let snapshot = |key| restore.volumes[key].snapshot.as_ref();
-            let describe = shell.aws("ec2 describe-snapshots").list("--snapshot-ids", keys.iter().filter_map(snapshot));
-            format!("See how far the snapshots are, and look at the AWS Health Dashboard:\n{describe}")
-        }
-        Wait::Volumes(keys) => {
-            let ids = keys.iter().filter_map(|key| restore.new_volume(key));
-            let describe = shell.aws("ec2 describe-volumes").list("--volume-ids", ids);
-            format!("See the state of the volumes, and look at the AWS Health Dashboard:\n{describe}")
-        }
-        Wait::Termination(nodes) => {
+        Some(Step::Wait(Wait::Snapshots(_) | Wait::Volumes(_))) => "Look at the AWS Health Dashboard.".to_owned(),
+        Some(Step::Wait(Wait::Termination(nodes))) => {
             let force = shell.aws("ec2 terminate-instances").words("--force");
             format!("To speed it up:\n{}", force.list("--instance-ids", nodes))
         }
-        Wait::Attachment(_) if restore.empty_groups.is_empty() => format!(
-            "Read /var/log/etcd.log on a new control-plane node. This shows whether control-plane nodes are replaced \
-             again and again:\n{activities}"
+        Some(Step::Wait(Wait::Attachment(_))) if !restore.empty_groups.is_empty() => format!(
+            "These autoscaling groups have no control-plane node. See why they launch none:\n{}",
+            restore.empty_groups.lines(|name| shell.scaling_activities().option("--auto-scaling-group-name", name))
         ),
-        Wait::Attachment(_) => format!(
-            "These autoscaling groups have no control-plane node. Check that their desired capacity isn't 0, and see \
-             why they can't launch one:\n{}",
-            restore.empty_groups.lines(|name| activities.clone().option("--auto-scaling-group-name", name))
-        ),
-        Wait::Backups(_) => format!(
-            "Read /var/log/etcd.log on a control-plane node, and check the state store:\n{}",
-            shell.audit(Some(restore.plan.cluster()))
-        ),
-    }
-}
-
-fn about_transfer(has_schedule: bool) -> &'static str {
-    if has_schedule {
-        "A large database needs this time. If the progress begins anew again and again, the 15 minutes of the function \
-         aren't enough. Then make a new plan with --local."
-    } else {
-        "A large database or a slow connection needs this time. If there is no progress, check the network. It is \
-         fastest on an instance in the Region of the cluster."
-    }
-}
-
-fn about_repeated_step(restore: &Restore, shell: &Shell) -> String {
-    let ids = restore.old_volumes().chain(restore.new_volumes()).join(",");
-    let filter = format!("Name=volume-id,Values={ids}");
-    format!(
-        "EC2 doesn't show a change, or another program undoes it. Look at the AWS Health Dashboard, and see in \
-         CloudTrail who else changes these volumes or the control-plane nodes:\n{}",
-        shell.aws("ec2 describe-volumes").option("--filters", filter)
-    )
+        Some(Step::Wait(_)) => "Read /var/log/etcd.log on a new control-plane node.".to_owned(),
+        None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) if has_schedule => {
+            "If the progress begins anew every 15 minutes, the database is too large for Lambda. Then make a new plan \
+             with --local."
+                .to_owned()
+        }
+        None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) => {
+            "A large database or a slow connection needs this time.".to_owned()
+        }
+        Some(_) => "EC2 doesn't show a change. See in CloudTrail whether another program undoes it.".to_owned(),
+    };
+    is_slow.then(|| format!("This takes unusually long. {advice}\n{}", more("lost-cluster")))
 }

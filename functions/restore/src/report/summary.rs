@@ -20,7 +20,10 @@ const JUST_NOW: SignedDuration = SignedDuration::from_mins(5);
 pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&SurvivingData>, report: Report) -> String {
     let id = &plan.id;
     let cluster = plan.cluster();
-    let mut headline = format!("Plan {id} to restore {cluster}.");
+    let mut headline = match plan.event.named_restore() {
+        Some(earlier) => format!("Plan {id} to roll back the restore {earlier} of {cluster}."),
+        None => format!("Plan {id} to restore {cluster}."),
+    };
     // Another restore may be the reason why the cluster is down.
     if !matches!(state, ClusterState::BetweenVolumes { .. } | ClusterState::NoQuorum(_)) {
         headline += " Nothing has been changed.";

@@ -11,10 +11,10 @@ use crate::cluster::SnapshotState::{Archived, Completed, Pending};
 use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification};
 use crate::cluster::{Snapshot, create_tags};
 use crate::error::{AwsError, Error, ErrorKind};
-use crate::format::{Truncated, sanitize, utc};
+use crate::format::{Truncated, more, sanitize, utc};
 use crate::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use crate::shell::{Shell, ShellCommand};
-use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning};
+use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, in_other_region};
 
 /// A name that differs from that of another cluster in at most this many letters is probably mistyped.
 const TYPOS_MAX: usize = 2;
@@ -60,7 +60,8 @@ impl BackupError {
             Self::Aws(error) => error.code.clone(),
             _ => None,
         };
-        Error { kind: self.kind(), message: self.text(request), aws_code }
+        let kind = self.kind();
+        Error { kind, message: format!("{}\n{}", self.text(request), more(kind.into())), aws_code }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -89,7 +90,7 @@ impl BackupError {
     pub fn text(&self, request: &Request) -> String {
         let Request { cluster, shell, .. } = *request;
         match self {
-            Self::Aws(error) => error.to_string(),
+            Self::Aws(error) => error.text(),
             Self::UnknownRestore(id) => format!(
                 "{cluster} has no snapshots that the restore {id} has taken, and no record of it. To see the latest \
                  restore:\n{}",
@@ -127,9 +128,9 @@ impl BackupError {
                     .option("--tag-specifications", cluster_tag_specification(cluster))
             ),
             Self::NoRollback(id) => format!(
-                "{id} has taken no snapshots of old volumes, so it can't be rolled back. A restore takes them after it \
-                 has terminated the control-plane nodes, if there are old volumes. If a later restore has replaced it, \
-                 name that one."
+                "The restore {id} can't be rolled back, because it has taken no snapshots of old volumes. To see all \
+                 backups:\n{}",
+                shell.etcd_backup("list", cluster)
             ),
             Self::DiskTooSmall(disk) => disk.text(request),
             Self::DiskFailed(reason) => format!("A temporary file can't be written or read: {}", sanitize(reason)),
@@ -139,48 +140,28 @@ impl BackupError {
 
 fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, request: &Request) -> String {
     let Request { cluster, shell, .. } = *request;
-    let mut text = format!(
-        "There is no etcd volume and no backup of {cluster} in this account and in the Region {}",
-        shell.region
-    );
-    if others.is_empty() {
-        text += ", and no other cluster either. Check the Region and the credentials";
-        if deletion.files == Files::Unknown(None) {
-            text += ", and name kops's state store with --state";
-        }
-        text += ".";
-    } else {
-        text += &format!(". Check the name. These clusters exist:\n{}", others.lines(|name| format!("  {name}")));
-        if deletion.files == Files::Unknown(None) {
-            text += "\nkops's backups weren't searched. To search them, name its state store with --state.";
-        }
+    if let Some(region) = deletion.other_region() {
+        return in_other_region(cluster, region, shell, |shell| Request { shell, ..request.clone() }.again());
     }
-    let is_similar = |other: &ClusterName| strsim::osa_distance(other.as_str(), cluster.as_str()) <= TYPOS_MAX;
-    if others.items.iter().any(is_similar) {
-        text += "\nIf the name is right and the cluster was deleted, see docs/deleted-cluster.md.";
-    } else if deletion.may_have_versions() {
-        text +=
-            "\nIf the cluster was deleted, the state store may still have its keys and kops's backups. In that case:\n";
-        text += &deletion.recovery_steps(cluster, shell);
-    } else if others.is_empty() {
-        text += &format!("\n{}", other_places(request));
+    let what = format!("There is no etcd volume and no backup of {cluster} in {}.", shell.region);
+    let is_similar = |other: &&ClusterName| {
+        other.as_str().starts_with(&format!("{cluster}."))
+            || strsim::osa_distance(other.as_str(), cluster.as_str()) <= TYPOS_MAX
+    };
+    let similar = others.items.iter().filter(is_similar).join(" or ");
+    if !similar.is_empty() {
+        return format!("{what} Did you mean {similar}?");
+    }
+    let mut text = format!("{what} Check the name, the Region and the account.");
+    text += match &deletion.files {
+        Files::Unknown(None) => " To search kops's backups, too, name its state store with --state.",
+        Files::Lost(lost) if lost.may_have_versions => " If it was deleted, the bucket's versions may have its files.",
+        _ => "",
+    };
+    if !others.is_empty() {
+        text += &format!(" These clusters exist:\n{}", others.lines(|name| format!("  {name}")));
     }
     text
-}
-
-/// What to try if there is no good backup.
-fn other_places(request: &Request) -> String {
-    let Request { cluster, shell, .. } = *request;
-    let tag = shell
-        .aws("ec2 create-tags")
-        .words("--resources $SNAPSHOT")
-        .option("--tags", format!("Key={CLUSTER},Value={cluster}"));
-    format!(
-        "Look for snapshots in other Regions and accounts, in the Recycle Bin, and in the archive. Any snapshot of a \
-         volume of the etcd cluster main will do. Copy it to this Region and account, and set the shell variable \
-         SNAPSHOT to its id. Then tag it, and try again:\n{}",
-        tag.and(shell.with_place(request.command.clone().words("--backup $SNAPSHOT")))
-    )
 }
 
 /// The command that brings a snapshot back from the archive.
@@ -233,28 +214,32 @@ impl NoBackup {
     }
 
     pub(super) fn text(&self, request: &Request) -> String {
-        let Request { cluster, shell, .. } = *request;
-        let mut lines = vec![self.first_line(request)];
+        let mut lines = vec![self.first_line(request) + &state_store_note(self.state_store_failure.as_ref())];
         if !self.unusable.is_empty() {
             lines.push(self.unusable.to_string());
         }
         if self.lacks_state_store && !self.is_named {
-            lines.push(
-                "kops makes a backup every 15 minutes, but its state store is unknown here. Name it with --state or \
-                 KOPS_STATE_STORE. If a stack is deployed, also add --local, or set the stack's parameter StateStore."
-                    .to_owned(),
-            );
+            lines.push("No state store is set. Name it with --state, or in the stack's parameter StateStore.".into());
         }
-        lines.extend(self.state_store_warnings.iter().map(|warning| warning.text(shell)));
-        if self.has_volumes && request.selector == Selector::Latest {
-            let backup = shell.etcd_backup("backup", cluster);
-            lines.push(format!("The etcd volumes still exist. To take a backup of them:\n{backup}"));
+        lines.extend(self.state_store_warnings.iter().map(|warning| warning.text(request.shell)));
+        lines.extend(self.next_step(request));
+        lines.join("\n")
+    }
+
+    /// `None` if the reason why a backup can't be read is what a person must solve.
+    fn next_step(&self, request: &Request) -> Option<String> {
+        let command = |name| request.shell.etcd_backup(name, request.cluster);
+        let set_aside = self.set_aside.text(request);
+        if set_aside.is_some() || self.has_unreadable {
+            return set_aside;
         }
-        lines.extend(self.set_aside.text(request));
-        if !self.has_unreadable && self.set_aside == SetAside::default() {
-            lines.push(other_places(request));
-        }
-        lines.join("\n") + &state_store_note(self.state_store_failure.as_ref())
+        Some(match request.selector {
+            Selector::Latest if self.has_volumes => {
+                format!("The etcd volumes still exist. To take a backup of them:\n{}", command("backup"))
+            }
+            Selector::Latest => "Look for snapshots in other Regions and accounts, and in the Recycle Bin.".to_owned(),
+            _ => format!("To see all backups:\n{}", command("list")),
+        })
     }
 }
 

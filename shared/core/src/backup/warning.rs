@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::Request;
 use super::{Backup, Fault, Unusable};
-use crate::format::{Truncated, list};
+use crate::format::{Truncated, list, more};
 use crate::ids::{BackupId, ClusterName};
-use crate::shell::{Shell, ShellCommand};
+use crate::shell::Shell;
 
 /// Something that people should know about a backup. [`BackupWarning::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl BackupWarning {
     pub fn text(&self, request: &Request) -> String {
         let Request { cluster, shell, .. } = *request;
         match self {
-            Self::Doubtful(doubtful) => doubtful.text(request),
+            Self::Doubtful(doubtful) => format!("{}\n{}", doubtful.text(request), more("BackupDoubtful")),
             Self::PassedOver(at, unusable) => {
                 format!("The backup of {at} is used, because newer ones can't be:\n{unusable}")
             }
@@ -47,8 +47,7 @@ impl BackupWarning {
             ),
             Self::ReplayEndsEarly(at) => format!(
                 "This is the state of {at}, because etcd's log has no later change that is proven to be from before \
-                 the time that you named. etcd may have been down, its member cut off, or the times in its objects may \
-                 be encrypted."
+                 the time that you named."
             ),
             Self::Faulty(fault) => format!(
                 "The backup is faulty, because {fault}. The API server may fail to list objects after the restore. To \
@@ -61,18 +60,16 @@ impl BackupWarning {
                 ids.lines(BackupId::to_string)
             ),
             Self::OtherEncryptionKeys(names) => format!(
-                "The backup has Secrets or other objects that are encrypted with the key {}, which the newest backup \
-                 doesn't use. If the API server no longer has that key, it never gets ready. Before you restore, add \
-                 the key to its configuration:\n{}",
+                "The backup has objects that are encrypted with the key {}, which the newest backup doesn't use. Before \
+                 you restore, check that the API server still has that key, or it never gets ready.\n{}",
                 list(names),
-                ShellCommand::new("kops create secret encryptionconfig")
-                    .option("--name", cluster)
-                    .words("-f config.yaml --force")
+                more("kms")
             ),
             Self::EncryptionKeysUnchecked(names) => format!(
                 "Check that the API server still has the encryption key {}, which this backup needs. The newest backup \
-                 would show that, but it doesn't fit on the disk.",
-                list(names)
+                 would show that, but it doesn't fit on the disk.\n{}",
+                list(names),
+                more("kms")
             ),
         }
     }
@@ -106,8 +103,8 @@ impl NoReplay {
     pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> String {
         match self {
             Self::OnlyOnVolumes => format!(
-                "No snapshot has etcd's log of that time yet. Take one now, and try again. Don't wait, because etcd \
-                 only keeps its log for about 7 hours with 100 nodes, and for 1 hour with 1,000:\n{}",
+                "No snapshot has etcd's log of that time yet. A large cluster only keeps its log for an hour, so take \
+                 one now, and try again:\n{}",
                 shell.etcd_backup("backup", cluster)
             ),
             Self::NoSnapshot => "There is no later snapshot, and only snapshots have etcd's log.".to_owned(),
@@ -129,8 +126,7 @@ impl Doubtful {
             && let Some(other) = &self.earlier
         {
             return format!(
-                "The backups {} and {} belong to different Kubernetes clusters. A member may have begun anew, or \
-                 somebody has given a stranger's volume the tags of a member. To use the second one:\n{}",
+                "The backups {} and {} belong to different Kubernetes clusters. To use the second one:\n{}",
                 self.backup.id,
                 other.id,
                 request.with_backup(&other.id)

@@ -73,9 +73,8 @@ impl Obstacle {
                     .words("--no-disable-api-termination")
             ),
             Self::WithoutGroup(id) => format!(
-                "The control-plane node {id} isn't in an autoscaling group, so nothing would replace it. Create the \
-                 instance group with kops, or terminate the control-plane node yourself if the cluster doesn't need \
-                 it:\n{}",
+                "The control-plane node {id} isn't in an autoscaling group, so nothing would replace it. If the \
+                 cluster doesn't need it, terminate it:\n{}",
                 shell.terminate([id])
             ),
             Self::Suspended(group, processes) => format!(
@@ -94,8 +93,8 @@ impl Obstacle {
                 sanitize(group),
                 sanitize(image)
             ),
-            Self::Forbidden => "etcd-backup may not terminate the control-plane nodes. Check its permissions, and the \
-                 policies of your organization, for ec2:TerminateInstances."
+            Self::Forbidden => "etcd-backup may not terminate the control-plane nodes. Allow ec2:TerminateInstances, \
+                 and try again."
                 .to_owned(),
         }
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use itertools::{Itertools, chain};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -13,10 +12,10 @@ use super::warning::other_key;
 use crate::backup::{BackupError, Unusable};
 use crate::cluster::{Attachment, keep_volume};
 use crate::error::{AwsError, Error, ErrorKind};
-use crate::format::{Truncated, list, sanitize};
-use crate::ids::{BackupId, InstanceId, MemberKey, RestoreId, VolumeId};
+use crate::format::{Truncated, list, more, sanitize};
+use crate::ids::{InstanceId, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
-use crate::state_store::{Deletion, Files, StateStoreError};
+use crate::state_store::{Deletion, Files, StateStoreError, in_other_region};
 
 /// Something that a person must solve. [`Problem::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +42,7 @@ pub enum Problem {
     RestoreNotFound(RestoreId),
     NeverRestored,
     NothingToCancel,
-    TooLateToCancel(RestoreId, BackupId),
+    TooLateToCancel { id: RestoreId, is_paused: bool },
     NothingToBackUp,
     // During a restore
     BackupChanged(Unusable),
@@ -106,7 +105,20 @@ impl Problem {
     /// The problem as the error of an invocation.
     pub fn error(&self, event: &Event, shell: &Shell) -> Error {
         let aws_code = self.aws_error().and_then(|error| error.code.clone());
-        Error { kind: self.kind(), message: self.text(event, shell), aws_code }
+        let mut message = self.text(event, shell);
+        if matches!(event.action, Action::Plan | Action::List | Action::Drill) {
+            message.extend(shell.offer_local(|shell| event.command(shell)).map(|offer| format!("\n{offer}")));
+        }
+        Error { kind: self.kind(), message: format!("{message}\n{}", self.more()), aws_code }
+    }
+
+    /// The last line of a message about it, which names a topic.
+    pub fn more(&self) -> String {
+        match self {
+            Self::Deleted(deletion) if deletion.other_region().is_none() => more("deleted-cluster"),
+            Self::StateStore(StateStoreError::NoPrivateKeys(_)) => more("deleted-cluster"),
+            _ => more(self.kind().into()),
+        }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -117,6 +129,7 @@ impl Problem {
             StateStore(_) => ErrorKind::StateStoreUnsafe,
             TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
             UnknownMember(..) | NoNodeInZone { .. } | NothingToBackUp => ErrorKind::InvalidEvent,
+            Deleted(deletion) if deletion.other_region().is_some() => ErrorKind::ClusterNotFound,
             Deleted(deletion) if matches!(deletion.files, Files::Lost(_)) => ErrorKind::StateStoreUnsafe,
             Deleted(_) | ZonesUnknown(_) => ErrorKind::ZoneUnknown,
             Duplicates(_) => ErrorKind::MemberDuplicated,
@@ -124,31 +137,40 @@ impl Problem {
             AttachedElsewhere(..) | ControlPlane(_) => ErrorKind::ControlPlaneNotReplaceable,
             PlanOutdated(..) | Asleep | BackupChanged(_) => ErrorKind::PlanOutdated,
             RestoreNotFound(_) | NeverRestored | NothingToCancel => ErrorKind::RestoreNotFound,
-            TooLateToCancel(..) => ErrorKind::RestoreInProgress,
+            TooLateToCancel { .. } => ErrorKind::RestoreInProgress,
             VolumesFailed(..) | ReadBackDiffers(_) | DataRefused(_) => ErrorKind::VolumeFailed,
         }
     }
 
-    /// What is wrong, and what to do. `event` has the options of the plan. Commands are on lines of their own.
+    /// What is wrong, and the next step. `event` has the options of the plan. Commands are on lines of their own.
     ///
-    /// A command that this offers never restores by itself: it only makes a plan.
+    /// A command that this offers never begins a restore.
     pub fn text(&self, event: &Event, shell: &Shell) -> String {
-        let event = &event.as_plan();
+        let (asked, event) = (event, &event.as_plan());
         let cluster = &event.cluster;
         match self {
-            Self::Aws(error) => error.to_string(),
+            Self::WriteRefused(error) | Self::CreationRefused(error) if names_key(error) => {
+                format!("{error}\n{}", other_key(event, shell))
+            }
+            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.text(),
             Self::Backup(error) if error.is_unreadable() => {
                 format!("{}\n{}", error.text(&event.request(shell)), offer_copy(event, shell))
             }
             Self::Backup(error) => error.text(&event.request(shell)),
             Self::StateStore(error) => error.text(cluster, shell),
-            Self::Deleted(deletion) => {
-                format!(
-                    "{cluster} can't be restored yet. {}\n{}",
-                    deletion.text(),
-                    deletion.recovery_steps(cluster, shell)
-                )
-            }
+            Self::Deleted(deletion) => match deletion.other_region() {
+                Some(region) => {
+                    let again = if asked.action == Action::Restore { event } else { asked };
+                    in_other_region(cluster, region, shell, |there| again.command(there))
+                }
+                None => {
+                    format!(
+                        "{cluster} can't be restored yet. {}\n{}",
+                        deletion.text(),
+                        deletion.next_step(cluster, shell)
+                    )
+                }
+            },
             Self::TooFewCopies(keys) => format!(
                 "There is no snapshot of {}{}, so etcd can't start from copies. To see the backups:\n{}",
                 list(keys),
@@ -202,8 +224,8 @@ impl Problem {
                 format!("The plan {id} {why}. To make a new one:\n{}", event.command(shell))
             }
             Self::Asleep => format!(
-                "The plan is outdated, because the work on it stood still for over an hour. This computer was probably \
-                 asleep. No restore has begun. To make a new plan:\n{}",
+                "The plan is outdated, because the work on it stood still for over an hour. No restore has begun. To \
+                 make a new plan:\n{}",
                 event.command(shell)
             ),
             Self::RestoreNotFound(id) => format!(
@@ -212,17 +234,20 @@ impl Problem {
                 shell.etcd_backup("status", cluster)
             ),
             Self::NeverRestored => format!(
-                "{cluster} was never restored, as far as this record shows. A restore without the stack is only recorded \
-                 on the computer where it ran. To see in which state the cluster is:\n{}",
+                "{cluster} was never restored, as far as this record shows. To see in which state the cluster is:\n{}",
                 shell.audit(Some(cluster))
             ),
             Self::NothingToCancel => {
                 format!("There is nothing to cancel, because no such restore of {cluster} is unfinished.")
             }
-            Self::TooLateToCancel(id, backup) => format!(
+            Self::TooLateToCancel { id, is_paused } => format!(
                 "The restore {id} can't be cancelled any more, because it has begun to replace the control-plane \
-                 nodes. To restore another backup instead, put its id here, and apply the new plan:\n{}",
-                Event { backup: Some(backup.clone()), ..Event::new(Action::Plan, cluster) }.command(shell)
+                 nodes. {}",
+                if *is_paused {
+                    format!("It is paused. Resume it:\n{}", Event::with_id(Action::Restore, cluster, id).command(shell))
+                } else {
+                    format!("Let it finish. To see how far it is:\n{}", shell.etcd_backup("status", cluster))
+                }
             ),
             Self::NothingToBackUp => format!(
                 "{cluster} has no etcd volumes any more, so there is nothing to back up. To see what a restore of its \
@@ -235,20 +260,20 @@ impl Problem {
                 event.command(shell)
             ),
             Self::DataRefused(reason) => format!("The data can't be put on a new volume: {}", sanitize(reason)),
-            Self::WriteRefused(error) => format!("{}\n{}", refusal(error, event, shell), offer_copy(event, shell)),
-            Self::CreationRefused(error) => refusal(error, event, shell),
+            Self::VolumesFailed(keys, kms_keys) if kms_keys.is_empty() => format!(
+                "The new volumes of {} or their snapshots have failed or no longer exist. The next attempt creates \
+                 new ones.",
+                list(keys)
+            ),
             Self::VolumesFailed(keys, kms_keys) => format!(
-                "The new volumes of {} or their snapshots have failed or no longer exist. Usually, the KMS key{} may \
-                 not be used. Check the key's state and policy, and the stack's parameter KmsKeyArns. The next attempt \
-                 creates new volumes.\n{}",
+                "The new volumes of {} or their snapshots have failed or no longer exist. Check that their KMS key {} \
+                 is enabled, and that its policy and the stack's parameter KmsKeyArns allow to use it.",
                 list(keys),
-                kms_keys.iter().map(|arn| format!(" {}", sanitize(arn))).join(" or"),
-                other_key(event, shell)
+                list(kms_keys.iter().map(|arn| sanitize(arn)))
             ),
             Self::ReadBackDiffers(key) => format!(
                 "The snapshot for {key} was read back, and differs from what was written. It isn't used. The next \
-                 attempt writes it again.\n{}",
-                offer_copy(event, shell)
+                 attempt writes it again."
             ),
             Self::CheckUnfinished => {
                 "The check has crashed, or has run out of time. The log of the function restore says why.".to_owned()
@@ -266,15 +291,8 @@ fn offer_copy(event: &Event, shell: &Shell) -> String {
     )
 }
 
-/// The error with which AWS has refused a new volume or its snapshot, and the likely reasons.
-fn refusal(error: &AwsError, event: &Event, shell: &Shell) -> String {
-    let is_denied =
-        ["UnauthorizedOperation", "AccessDenied", "AccessDeniedException"].iter().any(|code| error.is(code));
-    let words = error.to_string().to_lowercase();
-    // A policy that demands encryption doesn't say so when it denies a volume.
-    let may_demand_key = is_denied && event.kms_key_id.is_none() && !words.contains("ec2:createtags");
-    let permission = "A permission is probably missing, in IAM or in your organization's policies.";
-    let is_about_key = may_demand_key || words.contains("kms") || words.contains("encrypt");
-    let advice = chain!(is_denied.then(|| permission.to_owned()), is_about_key.then(|| other_key(event, shell)));
-    format!("{error}\n{}", Vec::from_iter(advice).join("\n")).trim_end().to_owned()
+/// Whether AWS has said that a KMS key or the encryption is why it refuses a new volume or its snapshot.
+fn names_key(error: &AwsError) -> bool {
+    let words = error.message.to_lowercase();
+    error.is_about_key() || words.contains("kms") || words.contains("encrypt")
 }

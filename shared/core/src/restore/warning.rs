@@ -11,7 +11,7 @@ use super::step::Leftovers;
 use crate::backup::{BackupWarning, Unusable};
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
-use crate::format::{list, sanitize};
+use crate::format::{list, more, sanitize};
 use crate::ids::{EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::StateStoreWarning;
@@ -21,8 +21,9 @@ use crate::state_store::StateStoreWarning;
 pub enum Warning {
     Backup(BackupWarning),
     StateStore(StateStoreWarning),
-    BeforeUpgrade { kubernetes: Option<Versions>, etcd: Option<Versions> },
-    NewerThanSpec { kubernetes: Option<Versions>, etcd: Option<Versions> },
+    /// The versions in the backup are older than those in kops's spec. The text says which.
+    OlderThanSpec(String),
+    NewerThanSpec(String),
     Discarded(Box<Event>),
     // A cluster that was deleted and created again
     NoEncryptionConfig(Vec<String>),
@@ -50,42 +51,24 @@ pub enum Warning {
     NotDeleted(Leftovers, Option<AwsError>),
 }
 
-/// A version that has changed since the backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Versions {
-    pub in_backup: String,
-    pub in_spec: String,
-}
-
 impl Warning {
     /// The warning for people. `event` has the options of the plan. Commands are on lines of their own.
     pub fn text(&self, event: &Event, shell: &Shell) -> String {
         let cluster = &event.cluster;
-        let kops_update = ShellCommand::kops_update(&event.cluster);
-        let scaling_activities = shell.scaling_activities();
         match self {
             Self::Backup(warning) => warning.text(&event.request(shell)),
             Self::StateStore(warning) => warning.text(shell),
-            Self::BeforeUpgrade { kubernetes, etcd } => {
-                format!(
-                    "The cluster was upgraded since the backup: {}. To go back to the old version, keep this order. \
-                     Otherwise etcd loses its revision, and all nodes must be replaced.\nFirst, set the old \
-                     version:\n{}\nThen apply it with the same version of kops, and without a rolling \
-                     update:\n{kops_update}\nThen restore this backup:\n{}\nLast, replace the nodes that were already \
-                     upgraded:\n{}",
-                    differences(kubernetes.as_ref(), etcd.as_ref()),
-                    ShellCommand::new("kops edit cluster").option("--name", cluster),
-                    event.command(shell),
-                    ShellCommand::new("kops rolling-update cluster").option("--name", cluster).words("--yes"),
-                )
-            }
-            Self::NewerThanSpec { kubernetes, etcd } => format!(
-                "The backup is from a newer version than the control-plane nodes will start: {}. To undo an upgrade, \
-                 choose a backup from before it:\n{}\nIf the cluster should run the newer version, set that before you \
-                 restore:\n{}\nThen apply it, without a rolling update:\n{kops_update}",
-                differences(kubernetes.as_ref(), etcd.as_ref()),
+            Self::OlderThanSpec(differences) => format!(
+                "The cluster was upgraded since the backup: {differences}. Before you restore, give kops the old \
+                 version, without a rolling update. Otherwise etcd loses its revision, and all nodes must be \
+                 replaced.\n{}",
+                more("failed-upgrade")
+            ),
+            Self::NewerThanSpec(differences) => format!(
+                "The backup is from a newer version than the control-plane nodes will start: {differences}. To undo an \
+                 upgrade, choose a backup from before it:\n{}\n{}",
                 shell.etcd_backup("list", cluster),
-                ShellCommand::new("kops edit cluster").option("--name", cluster),
+                more("failed-upgrade")
             ),
             Self::Discarded(earlier) => format!(
                 "The last restore has discarded this data, and there is no good backup since. To restore the same data \
@@ -93,26 +76,16 @@ impl Warning {
                 earlier.command(shell)
             ),
             Self::NoEncryptionConfig(names) => format!(
-                "The backup has Secrets or other objects that are encrypted with the key {}, but kops's spec has no \
-                 encryptionConfig. Without that key, the API server never gets ready, although etcd is healthy. Give \
-                 kops the old configuration, and then restore:\n{}",
+                "The backup has objects that are encrypted with the key {}, but kops's spec has no encryptionConfig. \
+                 Before you restore, give kops the old one, or the API server never gets ready.\n{}",
                 list(names),
-                ShellCommand::new("kops create secret encryptionconfig")
-                    .option("--name", cluster)
-                    .words("-f encryptionconfig.yaml --force")
-                    .and(ShellCommand::new("kops edit cluster").option("--name", cluster))
-                    .words("--set spec.encryptionConfig=true")
-                    .and(kops_update)
+                more("deleted-cluster")
             ),
-            Self::NewKeys => "The cluster was probably created again: its volumes and all its private keys are newer \
-                 than the backup. Unless you have imported the old keys, it has a new CA. Then, after the restore:\n\
-                 - Hand out new kubeconfigs, client certificates and tokens, and replace nodes that have survived.\n\
-                 - Update each caBundle that has the old CA.\n\
-                 - Delete the ConfigMap that still trusts the old CAs:\n\
-                 kubectl delete configmap extension-apiserver-authentication --namespace kube-system\n\
-                 - Renew each Secret that has a service account's token. Set NAMESPACE and NAME for it:\n\
-                 kubectl patch secret --namespace \"$NAMESPACE\" \"$NAME\" -p '{\"data\":{\"token\":null}}'"
-                .to_owned(),
+            Self::NewKeys => format!(
+                "The cluster's volumes and all its private keys are newer than the backup. Unless you have imported the \
+                 old keys, it has a new CA. Then renew all credentials after the restore.\n{}",
+                more("deleted-cluster")
+            ),
             Self::OlderCopies => format!(
                 "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you name \
                  it. If the cluster was created anew, its old data is in those. To see them:\n{}",
@@ -131,8 +104,9 @@ impl Warning {
             ),
             Self::MoreNodes(names) => format!(
                 "Only the etcd members {} are known, but there are more control-plane nodes. To add members after the \
-                 restore:\n{kops_update}",
-                list(names)
+                 restore:\n{}",
+                list(names),
+                ShellCommand::kops_update(cluster)
             ),
             Self::NoCapacity(group) => format!(
                 "The autoscaling group {} has a desired capacity of 0, so it launches no control-plane node. Raise \
@@ -148,19 +122,20 @@ impl Warning {
             }
             Self::EncryptionDiffers(keys) => format!(
                 "The new volumes of {} aren't encrypted as kops's spec says, so kops update cluster would fail. After \
-                 the restore, correct encryptedVolume and kmsKeyId of these etcd members:\n{}",
+                 the restore, correct encryptedVolume and kmsKeyId of these etcd members.\n{}",
                 list(keys),
-                ShellCommand::new("kops edit cluster").option("--name", cluster)
+                more("kms")
             ),
             Self::KeyUnusable(_, error) if error.is_about_key() => format!(
-                "This restore will fail, because the new volumes get a KMS key that doesn't work: {error}\n{}",
-                other_key(event, shell)
+                "This restore will fail, because the new volumes get a KMS key that doesn't work: {error}\n{}\n{}",
+                other_key(event, shell),
+                more("kms")
             ),
             Self::KeyUnusable(key, error) => format!(
-                "This restore will probably fail, because the new volumes get the KMS key {}: {error}\nCheck that its \
-                 policy and IAM allow the caller to use it. With a stack, name it in the parameter KmsKeyArns.\n{}",
+                "This restore will probably fail, because the new volumes get the KMS key {}: {error}\nAllow the use \
+                 of the key. With a stack, name it in the parameter KmsKeyArns.\n{}",
                 sanitize(key),
-                other_key(event, shell)
+                more("kms")
             ),
             Self::ImageUnchecked(error) => {
                 format!(
@@ -185,7 +160,8 @@ impl Warning {
             ),
             Self::NotAttached(key, zone) => format!(
                 "No control-plane node has attached the volume of {key} in {zone}. Find out why its autoscaling group \
-                 doesn't launch one:\n{scaling_activities}{}",
+                 doesn't launch one:\n{}{}",
+                shell.scaling_activities(),
                 if key.is_main() {
                     String::new()
                 } else {
@@ -193,17 +169,16 @@ impl Warning {
                 }
             ),
             Self::NoBackupByKops(names) => format!(
-                "It could not be confirmed that etcd is healthy, because kops has made no backup of {} in 10 minutes. If \
-                 kubectl works, the control-plane nodes may lack the permission to write to S3. If it doesn't, check \
-                 that new control-plane nodes are running, and read /var/log/etcd.log on one of them. This shows \
-                 whether AWS could launch them:\n{scaling_activities}",
-                list(names)
+                "It could not be confirmed that etcd is healthy, because kops has made no backup of {} in 10 minutes. \
+                 Read /var/log/etcd.log on a control-plane node.\n{}",
+                list(names),
+                more("lost-cluster")
             ),
             Self::OtherData => format!(
-                "etcd doesn't have the restored data: kops's new backup of main doesn't have the new revision. \
-                 etcd-manager has probably emptied or overwritten it. Read /var/log/etcd.log on a control-plane node, \
-                 and check the state store:\n{}",
-                shell.audit(Some(cluster))
+                "etcd doesn't have the restored data: kops's new backup of main doesn't have the new revision. Check \
+                 whether a file in the state store has made etcd-manager empty or overwrite it:\n{}\n{}",
+                shell.audit(Some(cluster)),
+                more("state_store_unsafe")
             ),
             Self::NotDeleted(Leftovers { volumes, snapshots }, error) => {
                 let volumes = volumes.iter().map(|id| shell.aws("ec2 delete-volume").option("--volume-id", id));
@@ -219,19 +194,8 @@ impl Warning {
     }
 }
 
-fn differences(kubernetes: Option<&Versions>, etcd: Option<&Versions>) -> String {
-    let difference = |(name, versions): (&str, Option<&Versions>)| {
-        let Versions { in_backup, in_spec } = versions?;
-        Some(format!("the backup has {name} {in_backup}, but kops's spec has {in_spec}"))
-    };
-    [("Kubernetes", kubernetes), ("etcd", etcd)].into_iter().filter_map(difference).join("; ")
-}
-
 /// Offers the same plan with another KMS key.
 pub(super) fn other_key(event: &Event, shell: &Shell) -> String {
     let with_key = Event { kms_key_id: Some("alias/aws/ebs".to_owned()), ..event.clone() };
-    format!(
-        "If the old KMS key is gone, or unencrypted volumes are forbidden, name a key:\n{}",
-        with_key.command(shell)
-    )
+    format!("To use another key instead:\n{}", with_key.command(shell))
 }

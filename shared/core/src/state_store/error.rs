@@ -17,7 +17,7 @@ pub type ArchivedFiles = Truncated<(S3Prefix, String), 20>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateStoreError {
     NoBucket(AwsError),
-    Empty(Vec<S3Prefix>, Option<Box<LostFiles>>),
+    Empty(Vec<S3Prefix>),
     Several(Vec<S3Prefix>),
     NoPrivateKeys(Box<LostFiles>),
     FilesArchived(ArchivedFiles),
@@ -28,26 +28,19 @@ impl StateStoreError {
     /// What is wrong, and what to do. Commands are on lines of their own.
     pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> String {
         match self {
-            Self::NoBucket(error) => {
-                format!("The bucket of the state store doesn't exist, so new control-plane nodes can't boot. {error}")
-            }
-            Self::Empty(stores, lost) => format!(
-                "The state store {} has no files of {cluster}, so new control-plane nodes can't boot. If the cluster \
-                 has another state store, name that with --state and --local, or add it to the stack's parameter \
-                 StateStore. Otherwise the files are gone. {}",
-                list(stores),
-                lost.as_ref().map_or_else(String::new, |lost| lost.next_step(shell))
+            Self::NoBucket(error) => format!("{error}\nThe state store's bucket doesn't exist. Check its name."),
+            Self::Empty(stores) => format!(
+                "The state store {} has no files of {cluster}. Check that it is the state store of this cluster.",
+                list(stores)
             ),
             Self::Several(stores) => format!(
-                "Several state stores have files of {cluster}: {}. Whoever may write to one of them could supply the \
-                 data of the restore. Name only the right one with --state and --local, or delete the cluster's folder \
-                 in the others.",
+                "Several state stores have files of {cluster}: {}. Name only the right one, with --state and --local.",
                 list(stores)
             ),
             Self::FilesArchived(files) => format!(
-                "Private keys or control files of {cluster} are in the storage class GLACIER or DEEP_ARCHIVE, where \
-                 new control-plane nodes can't read them. Remove the bucket's lifecycle rule that moves them there. \
-                 Then ask S3 for them, which takes hours:\n{}\nWhen they are back, change their storage class:\n{}",
+                "New control-plane nodes can't read private keys or control files of {cluster}, because they are in \
+                 the storage class GLACIER or DEEP_ARCHIVE. Ask S3 for them, which takes hours:\n{}\nWhen they are \
+                 back, change their storage class:\n{}",
                 files.lines(|(folder, file)| shell
                     .s3("s3api restore-object")
                     .option("--bucket", &folder.bucket)
@@ -62,7 +55,7 @@ impl StateStoreError {
                 "The state store has no private keys of {cluster} in {}, so new control-plane nodes can't boot. \
                  {}",
                 lost.folder.join("pki/private"),
-                lost.next_step(shell)
+                lost.next_step()
             ),
             Self::BackupStore(problem) => format!("{} {}", problem.message(), problem.next_step(shell)),
         }

@@ -16,6 +16,8 @@ pub struct Spec {
     #[serde(default)]
     pub cloud_labels: Tags,
     #[serde(default)]
+    subnets: Vec<SubnetSpec>,
+    #[serde(default)]
     encryption_config: bool,
     #[serde(rename = "kubeAPIServer")]
     api_server: Option<ApiServerSpec>,
@@ -54,6 +56,11 @@ pub struct MemberSpec {
     pub volume_iops: Option<i32>,
     /// In MiB/s.
     pub volume_throughput: Option<i32>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+struct SubnetSpec {
+    zone: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -97,6 +104,14 @@ impl Spec {
         };
         let all = &spec.etcd_clusters;
         (spec.main().is_some() && all.len() <= 8 && all.iter().all(is_valid)).then_some(spec)
+    }
+
+    /// The Region of its subnets. The zones `us-west-2a` and `us-west-2-lax-1a` are both in `us-west-2`.
+    pub fn region(&self) -> Option<String> {
+        let zone = self.subnets.iter().find_map(|subnet| subnet.zone.as_ref())?;
+        let (name, rest) = zone.split_at(zone.find(|c: char| c.is_ascii_digit())?);
+        let number = rest.split(|c: char| !c.is_ascii_digit()).next()?;
+        Some(format!("{name}{number}")).filter(|region| is_valid_name(region))
     }
 
     /// Whether the API server gets keys for encrypted objects, from kops or from a file of the user.
@@ -171,6 +186,19 @@ spec:
         assert_eq!(main.backup_store(), Some("s3://state/k8s/backups/etcd/main"));
         let members = main.etcd_members.iter().map(|member| (member.encrypted_volume, member.volume_size));
         assert_eq!(Vec::from_iter(members), [(true, None), (false, Some(30))]);
+    }
+
+    #[test]
+    fn the_zones_show_the_region() {
+        for (zone, region) in [
+            ("eu-west-2a", Some("eu-west-2")),
+            ("us-gov-east-1b", Some("us-gov-east-1")),
+            ("us-west-2-lax-1a", Some("us-west-2")),
+            ("$(id)-1a", None),
+        ] {
+            let spec = Spec::parse(&format!("{SPEC}  subnets: [{{zone: '{zone}'}}]")).unwrap();
+            assert_eq!(spec.region().as_deref(), region);
+        }
     }
 
     #[test]
