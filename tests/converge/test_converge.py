@@ -379,3 +379,9 @@ def test_the_role_gets_the_permission_for_a_rule_that_was_added_to_the_policy(aw
     [change] = aws.invoke("converge", {})["changes"]
     assert change["resource"] == "iam-policy" and "ec2:CopySnapshot" in change["differences"][0]["desired"]
     assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
+
+
+def test_the_role_of_other_volumes_need_not_be_taken_over(aws):
+    aws.cluster(control_plane_nodes=1)
+    aws.boto("iam").create_role(RoleName="dlm-lifecycle-role", AssumeRolePolicyDocument=TRUST)
+    assert "RoleName" in aws.invoke("converge", {})["text"] and "RoleName" in aws.invoke("audit", {})["text"]

@@ -73,6 +73,9 @@ impl Response {
                 "\n\nNothing has been changed, because some resources existed before converge. {}",
                 how_to_adopt(shell)
             );
+            if actual.role.is_some() && actual.dlm_policies.is_empty() {
+                text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
+            }
         }
         let needs_decision =
             outcome == Outcome::Drifted && (situation == Situation::NeedsConsent || !actual.other_policies.is_empty());

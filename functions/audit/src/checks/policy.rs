@@ -37,6 +37,13 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
     } else {
         format!("Create or enable the DLM policy:\n{converge}")
     };
+    let next_step = match account.policy() {
+        Some(_) => next_step,
+        None => format!(
+            "{next_step}\nIf other volumes already use the role {}, first set the stack's parameter RoleName to a new name.",
+            context.settings.role_name
+        ),
+    };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
     Some(finding(Kind::PolicyMissing, message.trim_end(), next_step))
