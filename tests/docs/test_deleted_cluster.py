@@ -155,7 +155,7 @@ def test_the_page_only_brings_back_the_files_that_were_lost_with_the_keys(aws):
     before = files(aws)
     for key in before:
         aws.boto("s3").delete_object(Bucket=BUCKET, Key=key)
-    assert leads_to_page(refusal(plan, aws, cluster).message)
+    assert refusal(plan, aws, cluster).type == "StateStoreUnsafe"
     paste(aws, VARIABLES + UNDELETE)
     assert files(aws) == before
     assert plan(aws, cluster)["stage"] == "planned"
