@@ -2,7 +2,7 @@
 //!
 //! If the stack is deployed, its function handles the event. Otherwise the same code runs in this process.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::env;
 use std::path::PathBuf;
 
@@ -56,6 +56,8 @@ pub struct Client<'a> {
     local: OnceCell<Local>,
     /// The event that asks for the status of the restore that is being watched.
     pub watched: RefCell<Option<Event>>,
+    /// What to say after Ctrl-C while no restore is watched.
+    pub if_interrupted: Cell<&'static str>,
 }
 
 /// What the functions get from Lambda and from the stack.
@@ -72,6 +74,7 @@ impl<'a> Client<'a> {
             ui,
             local: OnceCell::new(),
             watched: RefCell::default(),
+            if_interrupted: Cell::default(),
         }
     }
 
@@ -197,7 +200,8 @@ impl<'a> Client<'a> {
         }
     }
 
-    async fn handle_here(&self, function: Function, event: Value) -> Result<Value, Failure> {
+    /// Handles an event in this process, even if there is a stack.
+    pub async fn handle_here(&self, function: Function, event: Value) -> Result<Value, Failure> {
         let is_first = !self.local.initialized();
         let Local { settings, identity } = self.local().await?;
         if is_first {

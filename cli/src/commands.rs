@@ -12,6 +12,7 @@ mod explain;
 mod get;
 mod history;
 mod list;
+mod prune;
 mod restore;
 mod status;
 mod undelete;
@@ -74,6 +75,9 @@ pub enum Command {
     /// Show what differs in the DLM policy that takes the snapshots, and in its IAM role
     #[command(after_help = "Example:\n  etcd-backup converge --region eu-west-2")]
     Converge(converge::Arguments),
+    /// Delete the snapshots and volumes that DLM and restores leave behind
+    #[command(after_help = "Example:\n  etcd-backup prune k8s.mycompany.tld --older-than 30d --dry-run")]
+    Prune(prune::Arguments),
     /// Show what is in a backup, or some of its objects
     #[command(after_help = "Example:\n  etcd-backup get k8s.mycompany.tld deployment/web -n shop -o yaml")]
     Get(ObjectArgs),
@@ -113,6 +117,7 @@ impl Command {
             Self::Backup(arguments) => with_client(backup::run, arguments, options, ui).await,
             Self::Audit(arguments) => with_client(audit::run, arguments, options, ui).await,
             Self::Converge(arguments) => with_client(converge::run, arguments, options, ui).await,
+            Self::Prune(arguments) => with_client(prune::run, arguments, options, ui).await,
             Self::Get(arguments) => with_reader(get::run, arguments, options, ui).await,
             Self::Diff(arguments) => with_reader(diff::run, arguments, options, ui).await,
             Self::History(arguments) => with_reader(history::run, arguments, options, ui).await,

@@ -13,6 +13,8 @@ use std::env;
 use std::io::{self, IsTerminal, Write};
 
 use anstyle::{AnsiColor, Style};
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::ids::ClusterName;
 use tokio::task::spawn_blocking;
 
 pub use self::output::{note_write, print, write_failure};
@@ -85,11 +87,14 @@ impl Ui {
         io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 
-    /// Asks a question, and returns the line that the person types.
-    pub async fn ask(&self, question: &str) -> String {
-        let _ = write!(anstream::stderr(), "\n{BOLD}{question}{BOLD:#} ");
+    /// Lets the person type the name of the cluster. `purpose` begins the question: "To restore".
+    pub async fn confirm(&self, purpose: &str, cluster: &ClusterName) -> Result<(), Failure> {
+        let _ = write!(anstream::stderr(), "\n{BOLD}{purpose}, type the name of the cluster:{BOLD:#} ");
         let line = spawn_blocking(|| io::stdin().lines().next()?.ok()).await;
-        line.ok().flatten().unwrap_or_default().trim().to_owned()
+        if line.ok().flatten().is_some_and(|line| line.trim() == cluster.as_str()) {
+            return Ok(());
+        }
+        Err(Failure::new(ErrorKind::InvalidEvent, format!("That isn't the name {cluster}, so nothing was done.")))
     }
 
     fn eprint(&self, text: &str) {

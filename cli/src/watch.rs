@@ -100,7 +100,7 @@ pub async fn until_over(first: &Status, client: &Client<'_>) -> Result<Status, F
 pub async fn say_where_things_stand(client: &Client<'_>) {
     client.ui.end_line(false);
     let Some(watched) = client.watched.take() else {
-        return client.ui.interrupted("No restore has begun.");
+        return client.ui.interrupted(client.if_interrupted.get());
     };
     let command = |action| {
         let mut event = watched.clone();

@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use crate::args::{ClusterArgs, restore_id, time};
 use crate::client::Client;
 use crate::error::{Exit, Failure};
-use crate::ui::Ui;
 use crate::watch;
 
 #[derive(Args)]
@@ -50,6 +49,7 @@ fn member_and_zone(text: &str) -> Result<(String, String), &'static str> {
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let ui = client.ui;
+    client.if_interrupted.set("No restore has begun.");
     if let Some(at) = arguments.at {
         let time = with_age(at, Timestamp::now());
         ui.note(&format!("Looking for the state of {time}."));
@@ -79,25 +79,13 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         ui.note(if offered.stage == Stage::Planned { "" } else { "\nThis command resumes it now.\n" });
     } else {
         ui.describe(&offered);
-        confirm(&offered, ui).await?;
+        let purpose = if offered.stage == Stage::Planned { "To restore" } else { "To resume this restore" };
+        ui.confirm(purpose, &offered.cluster).await?;
     }
     let status = watch::apply(&offered, client).await?;
     ui.note("");
     ui.status(&status);
     Ok(watch::exit_code(&status))
-}
-
-async fn confirm(offered: &Status, ui: &Ui) -> Result<(), Failure> {
-    let question = match offered.stage {
-        Stage::Planned => "To restore, type the name of the cluster:",
-        _ => "To resume this restore, type the name of the cluster:",
-    };
-    let cluster = &offered.cluster;
-    if ui.ask(question).await == cluster.as_str() {
-        return Ok(());
-    }
-    let message = format!("That isn't the name {cluster}, so nothing was done.");
-    Err(Failure::new(ErrorKind::InvalidEvent, message))
 }
 
 /// The status of a plan or a restore.

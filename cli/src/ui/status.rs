@@ -25,6 +25,12 @@ impl Ui {
         }
     }
 
+    /// Shows a text with a heading before the command goes on to its result.
+    pub fn beside_result(&self, text: &str) {
+        self.end_line(false);
+        self.print_beside_response(&heading(text));
+    }
+
     /// With `-o json`, standard output is only for the response.
     fn print_beside_response(&self, text: &str) {
         match self.format {
@@ -35,8 +41,7 @@ impl Ui {
 
     /// Shows a plan or a restore without its next steps, because the command takes the next one.
     pub fn preview(&self, status: &Status) {
-        self.end_line(false);
-        self.print_beside_response(&heading(&status.summary));
+        self.beside_result(&status.summary);
         self.warnings_of(status);
         if let Some(problem) = &status.problem {
             self.eprint(&format!("\n{RED}Problem:{RED:#} {}", safe(problem)));

@@ -1,0 +1,328 @@
+//! `etcd-backup prune`
+//!
+//! It always runs here, with the person's own credentials, so that no function needs the right to delete a backup.
+
+mod decide;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+
+use clap::Args;
+use etcd_backup_aws::{dlm, ec2, locks};
+use etcd_backup_backups::{Catalog, select};
+use etcd_backup_core::backup::{Backup, BackupError, Selector};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, WRITTEN_FOR, cluster_of};
+use etcd_backup_core::cluster::{Volume, has_etcd_tag};
+use etcd_backup_core::error::{AwsError, ErrorKind};
+use etcd_backup_core::format::{count, more, short_list, utc};
+use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::restore::{Action, Event, Stage};
+use etcd_backup_core::shell::{Shell, ShellCommand};
+use etcd_backup_core::state::ClusterState;
+use itertools::Itertools;
+use jiff::{Span, SpanRelativeTo, Timestamp};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use self::decide::{Decision, Facts, Item, Reason, Refusal, Request, Resource, decide};
+use crate::args::ClusterArgs;
+use crate::client::{Client, Function};
+use crate::error::{Exit, Failure};
+use crate::ui::table;
+
+#[derive(Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    of: ClusterArgs,
+    /// Only delete what was left longer ago than this, for example 30d or 12h
+    #[arg(long, value_name = "AGE", default_value = "14d", value_parser = age)]
+    older_than: Age,
+    /// The cluster was deleted, so also delete its last backups
+    #[arg(long)]
+    deleted: bool,
+    /// Only show what would be deleted
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Delete without asking
+    #[arg(long, short)]
+    yes: bool,
+}
+
+#[derive(Clone)]
+struct Age {
+    /// As the person has typed it.
+    text: String,
+    /// The time that is this long ago.
+    since: Timestamp,
+}
+
+fn age(text: &str) -> Result<Age, &'static str> {
+    let span = text.parse::<Span>().ok().filter(|span| !span.is_negative() && !text.contains(':'));
+    let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok());
+    let since = duration.and_then(|duration| Timestamp::now().checked_sub(duration).ok());
+    Ok(Age { text: text.to_owned(), since: since.ok_or("expected an age like 30d or 12h")? })
+}
+
+impl Arguments {
+    /// The same command, without `--dry-run` and `--yes`.
+    fn command(&self, is_deleted: bool, shell: &Shell) -> ShellCommand {
+        let prune = ShellCommand::new("etcd-backup prune").arg(&self.of.cluster);
+        shell.with_place(prune.option("--older-than", &self.older_than.text).flag("--deleted", is_deleted))
+    }
+}
+
+/// What one look at the cluster has found.
+struct Plan {
+    delete: Vec<Item>,
+    keep: Vec<Item>,
+    /// The good backup that is newer than all that is deleted. `None` for a deleted cluster.
+    backup: Option<Backup>,
+    etcd_volumes: Vec<Volume>,
+}
+
+pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
+    let (ui, cluster) = (client.ui, &arguments.of.cluster);
+    client.if_interrupted.set("Nothing was deleted.");
+    let plan = client.during("Reading the backups", look(&arguments, client)).await?;
+    let mut text = plan.text(cluster);
+    let again = arguments.command(arguments.deleted, &client.local_shell());
+    if plan.delete.is_empty() || arguments.dry_run || !arguments.yes && !ui.can_ask() {
+        if !plan.delete.is_empty() {
+            text += &format!("\n\nNothing has been deleted. To delete them:\n{again}");
+            text += if ui.can_ask() { "" } else { " --yes" };
+        }
+        ui.result(&plan.response(cluster, &[], &[], &text), &text);
+        return Ok(Exit::Success);
+    }
+
+    ui.beside_result(&text);
+    if !arguments.yes {
+        ui.confirm("To delete them", cluster).await?;
+    }
+    let fresh = client.during("Looking at the cluster again", look(&arguments, client)).await?;
+    if (&fresh.delete, &fresh.etcd_volumes) != (&plan.delete, &plan.etcd_volumes) {
+        let message = format!("Nothing was deleted, because the cluster has changed meanwhile. Try again:\n{again}");
+        return Err(Failure::new(ErrorKind::PlanOutdated, message));
+    }
+
+    client.if_interrupted.set("Not everything was deleted. To finish, run the same command again.");
+    let (deleted, failed) = delete(&plan.delete, client).await;
+    let mut text = format!("Deleted {} of {cluster}.", amount(deleted.iter().copied()));
+    for (_, same) in failed.iter().into_group_map_by(|(_, error)| &error.code).into_iter().sorted_by_key(|it| it.0) {
+        text += &format!("\n\nNot deleted: {}\n{}", same.iter().map(|(id, _)| id).join(" "), same[0].1);
+    }
+    if !failed.is_empty() {
+        text += &format!("\n\nWhen that is solved, try again:\n{again}\n{}", more("costs"));
+    }
+    ui.note("");
+    ui.result(&plan.response(cluster, &deleted, &failed, &text), &text);
+    Ok(Exit::Failed.when(!failed.is_empty()))
+}
+
+/// Reads the cluster, and as many backups as the decision asks for.
+async fn look(arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failure> {
+    let (aws, cluster) = (&client.aws, &arguments.of.cluster);
+    let request =
+        Request { cluster: cluster.clone(), before: arguments.older_than.since, is_deleted: arguments.deleted };
+    let (plan, shell) = (Event::new(Action::Plan, cluster), client.local_shell());
+    let failure = |error: BackupError| Failure::from(error.error(&plan.request(&shell)));
+
+    let mut catalog = Catalog::new(aws, client.settings().await?, cluster).await.map_err(failure)?;
+    let has_unfinished_restore = has_unfinished_restore(cluster, client).await?;
+    let policies = dlm::policies(aws).await?;
+    let policy = policies.ours.first().map(|policy| policy.id.as_str());
+    // The catalog needn't have the snapshots of root volumes, nor the written ones.
+    let mut snapshots = match policy {
+        Some(id) => ec2::snapshots(aws, ec2::has_tag(DLM_POLICY, id), None).await?,
+        None => Vec::new(),
+    };
+    snapshots.retain(|snapshot| cluster_of(&snapshot.tags).as_ref() == Some(cluster));
+    snapshots.extend(ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, cluster.as_str()), None).await?);
+    let snapshots = snapshots.into_iter().chain(catalog.snapshots.clone()).unique_by(|it| it.id.clone()).collect_vec();
+    let mut volumes = ec2::volumes_by_id(aws, &snapshots.iter().map(|snapshot| &snapshot.volume_id).collect()).await?;
+    volumes.extend(ec2::cluster_volumes(aws, cluster).await?);
+    let volumes = volumes.into_iter().unique_by(|it| it.id.clone()).collect_vec();
+    let locks = locks::all(aws).await?;
+    let chosen = if request.is_deleted {
+        Ok(None)
+    } else {
+        select::choose(&mut catalog, &Selector::Latest).await.map(|choice| Some(choice.opened.backup))
+    };
+
+    loop {
+        let facts = Facts {
+            state: catalog.state(),
+            has_unfinished_restore,
+            chosen: chosen.as_ref().ok().and_then(Option::as_ref),
+            backups: &catalog.backups,
+            policy,
+            volumes: &volumes,
+            snapshots: &snapshots,
+            locks: &locks,
+        };
+        match (decide(&request, &facts), &chosen) {
+            (Decision::Read(backup), _) => drop(catalog.metadata(&backup).await.map_err(failure)?),
+            (Decision::Refuse(Refusal::NoGoodBackup), Err(error)) => {
+                let Failure { kind, message } = failure(error.clone());
+                return Err(Failure { kind, message: format!("Nothing is deleted without a good backup. {message}") });
+            }
+            (Decision::Refuse(refusal), _) => return Err(refused(refusal, &facts.state, arguments, client)),
+            (Decision::Prune(items), _) => {
+                let (delete, keep) = items.into_iter().partition(Item::is_deleted);
+                let of_etcd = volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)).cloned();
+                let etcd_volumes = of_etcd.sorted_by_key(|volume| volume.id.clone()).collect();
+                return Ok(Plan { delete, keep, backup: facts.chosen.cloned(), etcd_volumes });
+            }
+        }
+    }
+}
+
+/// Asks the stack, and the file on this computer. With `--local`, the stack needn't answer.
+async fn has_unfinished_restore(cluster: &ClusterName, client: &Client<'_>) -> Result<bool, Failure> {
+    let is_unfinished = |response: Result<Value, Failure>| match response {
+        Ok(status) => Ok(Stage::deserialize(&status["stage"]).is_ok_and(Stage::is_unfinished)),
+        Err(failure) if failure.is(ErrorKind::RestoreNotFound) => Ok(false),
+        Err(failure) => Err(failure),
+    };
+    let status = json!(Event::new(Action::Status, cluster));
+    let of_stack = match is_unfinished(client.invoke(Function::Restore, &status).await.map(Option::unwrap_or_default)) {
+        Err(_) if client.local_shell().is_local => false,
+        answer => answer?,
+    };
+    Ok(of_stack || is_unfinished(client.handle_here(Function::Restore, status).await)?)
+}
+
+fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client: &Client<'_>) -> Failure {
+    let (cluster, shell) = (&arguments.of.cluster, &client.local_shell());
+    let (kind, why) = match refusal {
+        Refusal::NotInUse => (
+            ErrorKind::InvalidEvent,
+            format!("its backups may be needed. {} To see what to do:\n{}", state.text(), shell.audit(Some(cluster))),
+        ),
+        Refusal::Deleted => (
+            ErrorKind::InvalidEvent,
+            format!(
+                "it was deleted, and these are its last backups. If you never want it back, add --deleted:\n{}",
+                arguments.command(true, shell)
+            ),
+        ),
+        Refusal::NotDeleted => (
+            ErrorKind::InvalidEvent,
+            format!(
+                "--deleted is only for a cluster of which no etcd volume and no autoscaling group is left. {}",
+                state.text()
+            ),
+        ),
+        Refusal::RestoreUnfinished => (
+            ErrorKind::RestoreInProgress,
+            format!("a restore is unfinished. To see how far it is:\n{}", shell.etcd_backup("status", cluster)),
+        ),
+        Refusal::VolumeWaits(volume) => (
+            ErrorKind::RestoreInProgress,
+            format!(
+                "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran:\n{}",
+                shell.etcd_backup("status", cluster)
+            ),
+        ),
+        Refusal::NoGoodBackup => (ErrorKind::NoBackup, "it has no good backup.".to_owned()),
+        Refusal::BackupTooOld(at) => (
+            ErrorKind::NoBackup,
+            format!(
+                "its newest good backup has the data of {}, and newer things would go. First take a backup:\n{}",
+                utc(at),
+                shell.etcd_backup("backup", cluster)
+            ),
+        ),
+    };
+    Failure::new(kind, format!("Nothing of {cluster} is deleted, because {why}\n{}", more("costs")))
+}
+
+/// Deletes one after the other, and goes on if AWS refuses. Returns what is gone, and what has stayed.
+async fn delete<'a>(items: &'a [Item], client: &Client<'_>) -> (Vec<&'a Resource>, Vec<(&'a Resource, AwsError)>) {
+    let done = Cell::new(0);
+    let work = async {
+        let (mut deleted, mut failed) = (Vec::new(), Vec::new());
+        for Item { id, .. } in items {
+            let answer = match id {
+                Resource::Snapshot(id) => ec2::delete_snapshot(&client.aws, id).await,
+                Resource::Volume(id) => ec2::delete_volume(&client.aws, id).await,
+            };
+            match answer {
+                Ok(()) => deleted.push(id),
+                Err(error) => failed.push((id, error)),
+            }
+            done.set(done.get() + 1);
+        }
+        (deleted, failed)
+    };
+    client.ui.counting("Deleting", || (done.get(), items.len()), work).await
+}
+
+impl Plan {
+    fn text(&self, cluster: &ClusterName) -> String {
+        let mut text = match self.delete.as_slice() {
+            [] => format!("{cluster} has nothing to delete."),
+            all => format!("Plan to delete {} of {cluster}.", amount(all.iter().map(|item| &item.id))),
+        };
+        let rows = [rows("Delete", &self.delete), rows("Keep", &self.keep)].concat();
+        if !rows.is_empty() {
+            text += &format!("\n\n{}", table(&rows));
+        }
+        let Some(newest) = self.delete.iter().map(|item| item.at).max() else {
+            return text;
+        };
+        text += &format!("\n\nThe newest that is deleted is from {}.\n", utc(newest));
+        text += &match &self.backup {
+            Some(Backup { id, at, .. }) => format!("A good backup of {} stays: {id}", utc(*at)),
+            None => "The cluster was deleted, so these are its last backups. Without them, and without the private \
+                     keys in them, it may never come back."
+                .to_owned(),
+        };
+        if self.delete.iter().any(|item| matches!(item.reason, Reason::Replaced | Reason::Rollback)) {
+            text += "\nThe rollback ends for the restores that have replaced these volumes.";
+        }
+        text
+    }
+
+    fn response(
+        &self,
+        cluster: &ClusterName,
+        deleted: &[&Resource],
+        failed: &[(&Resource, AwsError)],
+        text: &str,
+    ) -> Value {
+        json!({
+            "cluster": cluster,
+            "backup": self.backup.as_ref().map(|backup| &backup.id),
+            "delete": self.delete,
+            "keep": self.keep,
+            "deleted": deleted,
+            "failed": failed.iter().map(|(id, error)| json!({"id": id, "error": error.to_string()})).collect_vec(),
+            "text": text,
+        })
+    }
+}
+
+/// A row for each reason. The few snapshots that are kept as an exception are named.
+fn rows(label: &str, items: &[Item]) -> Vec<Vec<String>> {
+    let by_reason = items.iter().map(|item| (item.reason, &item.id)).into_group_map();
+    let row = |(index, (reason, ids)): (usize, (Reason, Vec<&Resource>))| {
+        let why = match reason {
+            Reason::OtherCluster | Reason::NewestRoot => format!("{reason}: {}", short_list(&ids, 3)),
+            _ => reason.to_string(),
+        };
+        vec![format!("  {}", if index == 0 { label } else { "" }), amount(ids), why]
+    };
+    by_reason.into_iter().sorted().enumerate().map(row).collect()
+}
+
+/// `114 snapshots and 6 volumes`
+fn amount<'a>(ids: impl IntoIterator<Item = &'a Resource>) -> String {
+    let (volumes, snapshots): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| matches!(id, Resource::Volume(_)));
+    match (snapshots.len(), volumes.len()) {
+        (snapshots, 0) => count(snapshots, "snapshot"),
+        (0, volumes) => count(volumes, "volume"),
+        (snapshots, volumes) => format!("{} and {}", count(snapshots, "snapshot"), count(volumes, "volume")),
+    }
+}

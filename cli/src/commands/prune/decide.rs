@@ -1,0 +1,318 @@
+//! Decides what `prune` deletes and what it keeps. This makes no calls and doesn't look at the clock.
+//!
+//! Only tags say what a restore has left, because its record may be on another computer, or gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, Source, Verification};
+use etcd_backup_core::cluster::tags::{
+    DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, ROLE_CONTROL_PLANE, ROLE_MASTER, WRITTEN_FOR, cluster_of, owner,
+};
+use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
+use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
+use etcd_backup_core::lock::Locks;
+use etcd_backup_core::state::ClusterState;
+use itertools::Itertools;
+use jiff::Timestamp;
+use serde::Serialize;
+
+/// What the person has asked for.
+pub struct Request {
+    pub cluster: ClusterName,
+    /// Only what was left before this time is deleted.
+    pub before: Timestamp,
+    /// Whether the person has said that the cluster was deleted.
+    pub is_deleted: bool,
+}
+
+/// What was read of a cluster.
+pub struct Facts<'a> {
+    pub state: ClusterState,
+    /// Whether a record has a restore that isn't over.
+    pub has_unfinished_restore: bool,
+    /// The backup that a plan would choose now. `None` if there is no good one, or if it is doubtful.
+    pub chosen: Option<&'a Backup>,
+    pub backups: &'a Backups,
+    /// The id of our DLM policy.
+    pub policy: Option<&'a str>,
+    /// The cluster's volumes, and all others of which it has a snapshot, whatever their tags are now.
+    pub volumes: &'a [Volume],
+    /// The cluster's snapshots, and those that its restores have written.
+    pub snapshots: &'a [Snapshot],
+    pub locks: &'a Locks,
+}
+
+pub enum Decision {
+    /// Read this backup, and then decide again.
+    Read(Backup),
+    /// Delete nothing.
+    Refuse(Refusal),
+    /// What happens to each snapshot and replaced volume, in the order of deletion.
+    Prune(Vec<Item>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Refusal {
+    NotInUse,
+    /// The cluster was deleted, and the person hasn't said so.
+    Deleted,
+    /// The person has said so, but it isn't true.
+    NotDeleted,
+    RestoreUnfinished,
+    /// A restore has created this volume, and has neither used nor deleted it.
+    VolumeWaits(VolumeId),
+    NoGoodBackup,
+    /// The data in the chosen backup is from this time, and something newer would be deleted.
+    BackupTooOld(Timestamp),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Item {
+    pub id: Resource,
+    /// When a snapshot was taken. For a volume, when it was replaced, or when it was created if it is kept.
+    #[serde(skip)]
+    pub at: Timestamp,
+    pub reason: Reason,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
+#[serde(untagged)]
+pub enum Resource {
+    #[strum(to_string = "{0}")]
+    Snapshot(SnapshotId),
+    #[strum(to_string = "{0}")]
+    Volume(VolumeId),
+}
+
+/// Why something is deleted or kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    #[strum(to_string = "taken by DLM of volumes that are gone or replaced")]
+    Orphaned,
+    #[strum(to_string = "replaced by a restore")]
+    Replaced,
+    #[strum(to_string = "taken by a restore for its rollback")]
+    Rollback,
+    #[strum(to_string = "written by a restore to create its volumes")]
+    Written,
+
+    #[strum(to_string = "the volume is in use, or no restore has replaced it")]
+    InUse,
+    #[strum(to_string = "not as old as --older-than")]
+    Recent,
+    #[strum(to_string = "locked")]
+    Locked,
+    #[strum(to_string = "manual, copied, archived or somebody else's")]
+    NotOurs,
+    #[strum(to_string = "the newest of a root volume, with the cluster's keys")]
+    NewestRoot,
+    #[strum(to_string = "the last good backup of an earlier Kubernetes cluster")]
+    OtherCluster,
+    #[strum(to_string = "a backup of the volume can't be read")]
+    Unreadable,
+}
+
+impl Item {
+    pub fn is_deleted(&self) -> bool {
+        matches!(self.reason, Reason::Orphaned | Reason::Replaced | Reason::Rollback | Reason::Written)
+    }
+}
+
+pub fn decide(request: &Request, facts: &Facts) -> Decision {
+    if let Some(refusal) = refusal(request, facts) {
+        return Decision::Refuse(refusal);
+    }
+    let mut items = items(request, facts);
+    if request.is_deleted {
+        return Decision::Prune(items);
+    }
+
+    let Some((chosen, present)) = facts.chosen.and_then(|chosen| Some((chosen, facts.backups.metadata(chosen)?)))
+    else {
+        return Decision::Refuse(Refusal::NoGoodBackup);
+    };
+    keep(&mut items, Reason::NewestRoot, newest_root(facts.snapshots).map(Resource::Snapshot));
+    let data_at = present.state_at(chosen.at);
+    if items.iter().any(|item| item.is_deleted() && item.at >= data_at) {
+        return Decision::Refuse(Refusal::BackupTooOld(data_at));
+    }
+
+    let deleted = BTreeSet::from_iter(items.iter().filter(|item| item.is_deleted()).map(|item| item.id.clone()));
+    let going = facts.backups.filter(|backup| resource(backup).is_some_and(|id| deleted.contains(&id)));
+    if let Some(unread) = next_to_read(&going) {
+        return Decision::Read(unread.clone());
+    }
+    keep(&mut items, Reason::OtherCluster, last_of_other_clusters(&going, present));
+    keep(&mut items, Reason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
+    Decision::Prune(items)
+}
+
+/// Why the state of the cluster forbids to delete anything.
+fn refusal(request: &Request, facts: &Facts) -> Option<Refusal> {
+    if facts.has_unfinished_restore {
+        return Some(Refusal::RestoreUnfinished);
+    }
+    // This shows the restores whose records are on other computers. The volumes of a drill lack the tag.
+    if let Some(waiting) = facts.volumes.iter().find(|volume| volume.tags.contains_key(RESTORE_MEMBER)) {
+        return Some(Refusal::VolumeWaits(waiting.id.clone()));
+    }
+    match (&facts.state, request.is_deleted) {
+        (ClusterState::InUse { .. }, false) | (ClusterState::Deleted(_), true) => None,
+        (ClusterState::Deleted(_), false) => Some(Refusal::Deleted),
+        (_, true) => Some(Refusal::NotDeleted),
+        (_, false) => Some(Refusal::NotInUse),
+    }
+}
+
+/// Judges each snapshot and each replaced volume by its tags and its age.
+///
+/// The order lets an interrupted run be repeated. Written snapshots are first, because they are no trace by which a
+/// deleted cluster is found. Then the oldest are first, because a later volume shows when they were replaced.
+fn items(request: &Request, facts: &Facts) -> Vec<Item> {
+    let cluster = &request.cluster;
+    let volumes = BTreeMap::from_iter(facts.volumes.iter().map(|volume| (&volume.id, volume)));
+    let newest_snapshots = facts.snapshots.iter().map(|one| (&one.volume_id, one.started)).into_grouping_map().max();
+    let last_created = by_member(cluster, facts.volumes).into_values().flatten().map(|volume| volume.created).max();
+
+    // When a volume stopped being needed, at the latest. The error says why its snapshots and it must stay.
+    let left_at = |id: &VolumeId| {
+        let replaced_at = match volumes.get(id) {
+            Some(volume) if !is_retired(volume, cluster) => return Err(Reason::InUse),
+            Some(volume) => {
+                let successor = volumes.get(&VolumeId::from(&volume.tags[REPLACED_BY]));
+                let last_trace = || newest_snapshots.values().copied().chain([volume.created]).max();
+                successor.map(|successor| successor.created).or(last_created).or_else(last_trace)
+            }
+            None => None,
+        };
+        let at = replaced_at.max(newest_snapshots.get(id).copied());
+        at.filter(|at| *at < request.before).ok_or(Reason::Recent)
+    };
+    let reason_for = |snapshot: &Snapshot| match origin(snapshot, cluster, facts.policy) {
+        None => Reason::NotOurs,
+        Some(_) if facts.locks.contains_key(&snapshot.id) => Reason::Locked,
+        Some(_) if snapshot.state == SnapshotState::Pending => Reason::Recent,
+        // No restore has finished since, so it belongs to a drill, or to a restore that runs elsewhere.
+        Some(Reason::Written) if !request.is_deleted && last_created < Some(snapshot.started) => Reason::NotOurs,
+        Some(Reason::Written) if snapshot.started >= request.before => Reason::Recent,
+        Some(Reason::Written) => Reason::Written,
+        Some(origin) => left_at(&snapshot.volume_id).err().unwrap_or(origin),
+    };
+
+    let mut items = Vec::from_iter(facts.snapshots.iter().map(|snapshot| Item {
+        id: Resource::Snapshot(snapshot.id.clone()),
+        at: snapshot.started,
+        reason: reason_for(snapshot),
+    }));
+    for volume in volumes.values().filter(|volume| volume.tags.contains_key(REPLACED_BY)) {
+        let (at, reason) = left_at(&volume.id).map_or_else(|why| (volume.created, why), |at| (at, Reason::Replaced));
+        items.push(Item { id: Resource::Volume(volume.id.clone()), at, reason });
+    }
+    items.sort_by_key(|item| (item.reason != Reason::Written, item.at, item.id.clone()));
+    items
+}
+
+/// Whether a restore has replaced a volume of this cluster, and nobody has attached it or given it to a member again.
+fn is_retired(volume: &Volume, cluster: &ClusterName) -> bool {
+    let tags = &volume.tags;
+    tags.contains_key(REPLACED_BY)
+        && cluster_of(tags).as_ref() == Some(cluster)
+        && volume.attachment.is_none()
+        && !has_etcd_tag(tags)
+        && owner(tags).is_none()
+}
+
+/// Why a snapshot may be deleted one day. `None` unless our DLM policy or a restore has made it for this cluster.
+fn origin(snapshot: &Snapshot, cluster: &ClusterName, policy: Option<&str>) -> Option<Reason> {
+    let tag = |key: &str| snapshot.tags.get(key).map(String::as_str);
+    let owner = cluster_of(&snapshot.tags);
+    if snapshot.state == SnapshotState::Archived {
+        None
+    } else if snapshot.is_copy() {
+        // A written snapshot has no volume either. If it names an owner, somebody has tagged it to restore from it.
+        let is_written = tag(WRITTEN_FOR) == Some(cluster.as_str()) && tag(RESTORE).is_some() && owner.is_none();
+        is_written.then_some(Reason::Written)
+    } else if owner.as_ref() != Some(cluster) {
+        None
+    } else if tag(DLM_POLICY).is_some() {
+        (tag(DLM_POLICY) == policy).then_some(Reason::Orphaned)
+    } else {
+        let is_rollback = tag(RESTORE).is_some() && tag(RESTORE_MEMBER).is_some() && !has_etcd_tag(&snapshot.tags);
+        is_rollback.then_some(Reason::Rollback)
+    }
+}
+
+/// After `kops delete cluster`, this snapshot may have the only copy of the cluster's private keys.
+fn newest_root(snapshots: &[Snapshot]) -> Option<SnapshotId> {
+    let is_of_root = |snapshot: &&Snapshot| {
+        let has_role = [ROLE_MASTER, ROLE_CONTROL_PLANE].iter().any(|role| snapshot.tags.contains_key(*role));
+        has_role && !has_etcd_tag(&snapshot.tags) && !snapshot.is_copy() && snapshot.state == SnapshotState::Completed
+    };
+    let newest = snapshots.iter().filter(is_of_root).max_by_key(|snapshot| (snapshot.started, &snapshot.id))?;
+    Some(newest.id.clone())
+}
+
+/// The next backup to read until the last good one of each Kubernetes cluster on each volume is known.
+///
+/// That needs the newest and the oldest good one. If they differ, each further one halves the time of the change.
+fn next_to_read(going: &Backups) -> Option<&Backup> {
+    let by_volume = going.all.iter().into_group_map_by(|backup| &backup.source);
+    by_volume.into_iter().sorted().find_map(|(_, mut backups)| {
+        if backups.iter().any(|backup| is_unreadable(backup, going)) {
+            return None;
+        }
+        backups.retain(|backup| !matches!(going.known.get(&backup.id), Some(Verification::Damaged(_))));
+        let mut ends = [*backups.first()?, *backups.last()?].into_iter();
+        let good = backups.iter().enumerate().filter_map(|(index, backup)| Some((index, going.metadata(backup)?)));
+        let change =
+            good.tuple_windows().find(|((i, later), (j, earlier))| i + 1 < *j && later.is_other_cluster(earlier));
+        let middle = change.map(|((i, _), (j, _))| backups[i.midpoint(j)]);
+        ends.find(|backup| going.metadata(backup).is_none()).or(middle)
+    })
+}
+
+/// The backup with the newest data of each Kubernetes cluster, except the present one.
+///
+/// A check only looks back for a week. If etcd lost its data before that, nothing else protects these.
+fn last_of_other_clusters(going: &Backups, present: &BackupMetadata) -> Vec<Resource> {
+    let other_than = |backups: &Backups, own: &BackupMetadata| {
+        backups.filter(|backup| backups.metadata(backup).is_some_and(|metadata| own.is_other_cluster(metadata)))
+    };
+    let mut last = Vec::new();
+    let mut others = other_than(going, present);
+    while let Next::Take(backup, metadata) = others.newest() {
+        last.extend(resource(backup));
+        others = other_than(&others, metadata);
+    }
+    last
+}
+
+/// The volumes with a backup that can't be read, and all their snapshots. It is unknown whose data they have.
+fn of_unreadable_volumes(going: &Backups, snapshots: &[Snapshot]) -> Vec<Resource> {
+    let mut found = Vec::new();
+    for backup in going.all.iter().filter(|backup| is_unreadable(backup, going)) {
+        if let Source::Volume(volume) = &backup.source {
+            let of_volume = snapshots.iter().filter(|snapshot| snapshot.volume_id == *volume);
+            found.extend(of_volume.map(|snapshot| Resource::Snapshot(snapshot.id.clone())));
+            found.push(Resource::Volume(volume.clone()));
+        }
+    }
+    found
+}
+
+fn is_unreadable(backup: &Backup, backups: &Backups) -> bool {
+    matches!(backups.known.get(&backup.id), Some(Verification::Unreadable(_)))
+}
+
+fn resource(backup: &Backup) -> Option<Resource> {
+    backup.id.snapshot().cloned().map(Resource::Snapshot)
+}
+
+/// Keeps those of these resources that would be deleted.
+fn keep(items: &mut [Item], reason: Reason, ids: impl IntoIterator<Item = Resource>) {
+    let ids = BTreeSet::from_iter(ids);
+    for item in items.iter_mut().filter(|item| item.is_deleted() && ids.contains(&item.id)) {
+        item.reason = reason;
+    }
+}

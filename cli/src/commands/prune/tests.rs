@@ -1,0 +1,359 @@
+//! Each case starts from a healthy cluster with one member, and changes one thing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
+use etcd_backup_core::cluster::tags::Tags;
+use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
+use etcd_backup_core::lock::{Lock, LockMode, Locks, days};
+use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::state_store::{Deletion, Files};
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
+
+use super::decide::{Decision, Facts, Reason, Request, decide};
+
+const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
+const MEMBER: &str = "KubernetesCluster=k8s k8s.io/etcd/main=a/a k8s.io/role/master=1";
+const RETIRED: &str = "KubernetesCluster=k8s etcd-backup/replaced-by=live";
+const DLM: &str = "KubernetesCluster=k8s k8s.io/etcd/main=a/a k8s.io/role/master=1 aws:dlm:lifecycle-policy-id=ours";
+const ROOT: &str = "KubernetesCluster=k8s k8s.io/role/master=1 aws:dlm:lifecycle-policy-id=ours";
+const ROLLBACK: &str = "KubernetesCluster=k8s etcd-backup/restore=r-1 etcd-backup/member=main/a";
+const WRITTEN: &str = "etcd-backup/cluster=k8s etcd-backup/restore=r-1 etcd-backup/unused=r-1";
+const COPY: &str = "vol-ffffffff";
+
+/// A cluster whose volume `live` is 20 days old, and has the good snapshot `newest` of today.
+struct World {
+    request: Request,
+    state: ClusterState,
+    has_unfinished_restore: bool,
+    chosen: Option<&'static str>,
+    policy: Option<&'static str>,
+    volumes: Vec<Volume>,
+    snapshots: Vec<Snapshot>,
+    locks: Locks,
+    /// What reading finds in each snapshot.
+    contents: BTreeMap<String, Verification>,
+}
+
+fn tags(text: &str) -> Tags {
+    let pairs = text.split(' ').filter_map(|tag| tag.split_once('='));
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// A capital letter is a Kubernetes cluster, and `a` is `A` on a member that was cut off. `x` is damaged, `!` unreadable.
+fn contents(letter: char, at: Timestamp) -> Verification {
+    let data_at = at - days(if letter == 'a' { 30 } else { 0 });
+    match letter.to_ascii_uppercase() {
+        'X' => Verification::Damaged(String::new()),
+        '!' => Verification::Unreadable(String::new()),
+        cluster => Verification::Good(BackupMetadata {
+            data_at,
+            has_leases: true,
+            revision: data_at.as_second().unsigned_abs(),
+            kubernetes_id: Some(cluster.to_string()),
+            member_ids: vec![cluster.into()],
+            ..BackupMetadata::default()
+        }),
+    }
+}
+
+impl World {
+    fn new() -> Self {
+        let mut world = Self {
+            request: Request { cluster: "k8s".into(), before: NOW - days(14), is_deleted: false },
+            state: ClusterState::InUse { volumes: BTreeSet::new(), backed_up_at: None },
+            has_unfinished_restore: false,
+            chosen: Some("newest"),
+            policy: Some("ours"),
+            volumes: Vec::new(),
+            snapshots: Vec::new(),
+            locks: Locks::new(),
+            contents: BTreeMap::new(),
+        };
+        world.volume("live", 20, MEMBER).attach().snapshot("newest", "live", 0, DLM);
+        world
+    }
+
+    fn volume(&mut self, id: &str, age_days: i32, text: &str) -> &mut Self {
+        self.volumes.push(Volume {
+            id: id.into(),
+            state: VolumeState::Usable,
+            created: NOW - days(age_days),
+            is_from_snapshot: true,
+            zone: String::new(),
+            kind: VolumeKind::default(),
+            encryption: None,
+            attachment: None,
+            tags: tags(text),
+        });
+        self
+    }
+
+    /// Attaches the last volume.
+    fn attach(&mut self) -> &mut Self {
+        let attachment = Attachment { instance: "i-1".into(), device: String::new(), delete_on_termination: false };
+        self.volumes.last_mut().unwrap().attachment = Some(attachment);
+        self
+    }
+
+    fn snapshot(&mut self, id: &str, volume: &str, age_days: i32, text: &str) -> &mut Self {
+        self.snapshots.push(Snapshot {
+            id: id.into(),
+            volume_id: volume.into(),
+            state: SnapshotState::Completed,
+            started: NOW - days(age_days),
+            size_gib: 1,
+            encryption: None,
+            tags: Arc::new(tags(text)),
+        });
+        self.having('A')
+    }
+
+    /// Sets the contents of the last snapshot.
+    fn having(&mut self, letter: char) -> &mut Self {
+        let last = self.snapshots.last().unwrap();
+        self.contents.insert(last.id.to_string(), contents(letter, last.started));
+        self
+    }
+
+    /// Sets the state of the last snapshot.
+    fn being(&mut self, state: SnapshotState) -> &mut Self {
+        self.snapshots.last_mut().unwrap().state = state;
+        self
+    }
+
+    fn lock(&mut self, id: &str) -> &mut Self {
+        self.locks.insert(id.into(), Lock { mode: LockMode::Governance, since: NOW, until: NOW + days(1) });
+        self
+    }
+
+    /// A snapshot that is deleted unless something prevents it.
+    fn orphan(&mut self) -> &mut Self {
+        self.snapshot("orphan", "gone", 21, DLM)
+    }
+
+    /// What a restore of 20 days ago has left. The old volume is the last one.
+    fn restored(&mut self) -> &mut Self {
+        self.snapshot("dlm", "old", 21, DLM).snapshot("written", COPY, 20, WRITTEN);
+        self.snapshot("rollback", "old", 20, ROLLBACK).volume("old", 99, RETIRED)
+    }
+
+    fn deleted(&mut self) -> &mut Self {
+        self.volumes.clear();
+        self.snapshots.clear();
+        self.chosen = None;
+        self.set(|it| it.state = ClusterState::Deleted(Box::new(Deletion { files: Files::Present, has_backup: true })))
+    }
+
+    fn with_flag_deleted(&mut self) -> &mut Self {
+        self.set(|it| it.request.is_deleted = true)
+    }
+
+    fn set(&mut self, change: impl FnOnce(&mut Self)) -> &mut Self {
+        change(self);
+        self
+    }
+
+    /// Reads what the decision asks for. Returns the decision, and how many backups it has asked for.
+    fn decide(&self) -> (Decision, usize) {
+        let mut backups = Backups::default();
+        backups.add(Backup::of_cluster(&Cluster::find(&"k8s".into(), &self.volumes, &self.snapshots), &[]));
+        let chosen = backups.all.iter().find(|backup| Some(backup.id.to_string().as_str()) == self.chosen).cloned();
+        let mut next = chosen.clone();
+        for reads in 0..100 {
+            backups.known.extend(next.map(|backup| (backup.id.clone(), self.contents[&backup.id.to_string()].clone())));
+            let facts = Facts {
+                state: self.state.clone(),
+                has_unfinished_restore: self.has_unfinished_restore,
+                chosen: chosen.as_ref(),
+                backups: &backups,
+                policy: self.policy,
+                volumes: &self.volumes,
+                snapshots: &self.snapshots,
+                locks: &self.locks,
+            };
+            match decide(&self.request, &facts) {
+                Decision::Read(backup) => next = Some(backup),
+                decision => return (decision, reads),
+            }
+        }
+        panic!("it never stops reading");
+    }
+
+    /// The refusal, or all ids in their order except `newest`. Those that are kept have their reason.
+    fn outcome(&self) -> String {
+        match self.decide().0 {
+            Decision::Prune(items) => items
+                .iter()
+                .filter(|item| item.id.to_string() != "newest" || item.is_deleted())
+                .map(
+                    |item| {
+                        if item.is_deleted() { item.id.to_string() } else { format!("{}:{:?}", item.id, item.reason) }
+                    },
+                )
+                .join(" "),
+            Decision::Refuse(refusal) => format!("{refusal:?}").split('(').next().unwrap().to_owned(),
+            Decision::Read(_) => unreachable!(),
+        }
+    }
+}
+
+type Case = (fn(&mut World) -> &mut World, &'static str);
+
+fn check(cases: &[Case]) {
+    for (row, (change, expected)) in cases.iter().enumerate() {
+        assert_eq!(change(&mut World::new()).outcome(), *expected, "row {row}");
+    }
+}
+
+#[test]
+fn only_old_snapshots_by_our_policy_of_volumes_that_are_gone_are_deleted() {
+    check(&[
+        (|it| it, ""),
+        (|it| it.orphan(), "orphan"),
+        (|it| it.orphan().having('x'), "orphan"),
+        (|it| it.orphan().being(SnapshotState::Error), "orphan"),
+        (|it| it.orphan().being(SnapshotState::Pending), "orphan:Recent"),
+        (|it| it.orphan().being(SnapshotState::Archived), "orphan:NotOurs"),
+        (|it| it.orphan().lock("orphan"), "orphan:Locked"),
+        (|it| it.orphan().set(|it| it.policy = Some("another")), "orphan:NotOurs"),
+        (|it| it.orphan().set(|it| it.policy = None), "orphan:NotOurs"),
+        // The newest snapshot of the volume counts.
+        (|it| it.orphan().snapshot("last", "gone", 15, DLM), "orphan last"),
+        (|it| it.orphan().snapshot("last", "gone", 14, DLM), "orphan:Recent last:Recent"),
+        // The volume exists, whatever its tags are.
+        (|it| it.orphan().volume("gone", 99, ""), "orphan:InUse"),
+        (|it| it.snapshot("old", "live", 19, DLM), "old:InUse"),
+        (|it| it.snapshot("manual", "gone", 21, MEMBER), "manual:NotOurs"),
+        (|it| it.snapshot("manual", "gone", 21, MEMBER).set(|it| it.policy = None), "manual:NotOurs"),
+        (|it| it.snapshot("copy", COPY, 21, DLM), "copy:NotOurs"),
+        (|it| it.snapshot("other", "gone", 21, &DLM.replace("=k8s", "=dev")), "other:NotOurs"),
+        (|it| it.snapshot("both", "gone", 21, &format!("{DLM} kubernetes.io/cluster/dev=owned")), "both:NotOurs"),
+    ]);
+}
+
+#[test]
+fn the_newest_snapshot_of_a_root_volume_stays() {
+    check(&[
+        (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "root", 21, ROOT), "1 2:NewestRoot"),
+        (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "next", 1, ROOT), "1 2:Recent"),
+        (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", COPY, 1, ROOT), "1:NewestRoot 2:NotOurs"),
+        (
+            |it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "root", 21, ROOT).being(SnapshotState::Error),
+            "1:NewestRoot 2",
+        ),
+    ]);
+}
+
+#[test]
+fn what_a_restore_has_left_goes_together() {
+    const IN_USE: &str = "written old:InUse dlm:InUse rollback:InUse";
+    check(&[
+        (|it| it.restored(), "written dlm rollback old"),
+        (|it| it.restored().lock("rollback"), "written dlm rollback:Locked old"),
+        (
+            |it| it.restored().set(|it| it.request.before = NOW - days(20)),
+            "old:Recent dlm:Recent rollback:Recent written:Recent",
+        ),
+        (|it| it.restored().attach(), IN_USE),
+        // Somebody has gone back by hand.
+        (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("k8s.io/etcd/main=broken"))), IN_USE),
+        (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("Name=a.etcd-main.k8s"))), IN_USE),
+        (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("KubernetesCluster=dev"))), IN_USE),
+        (|it| it.restored().set(|it| it.volumes.truncate(1)), "written dlm rollback"),
+        // Without a snapshot, the volume that took its place shows when. If that is gone, the present one does.
+        (|it| it.volume("old", 99, RETIRED), "old"),
+        (|it| it.volume("old", 99, RETIRED).set(|it| it.volumes[0].created = NOW - days(2)), "old:Recent"),
+        (|it| it.volume("old", 99, &RETIRED.replace("live", "gone")), "old"),
+        (
+            |it| it.volume("old", 99, &RETIRED.replace("live", "gone")).set(|it| it.volumes[0].created = NOW - days(2)),
+            "old:Recent",
+        ),
+        (|it| it.volume("pod", 99, "KubernetesCluster=k8s"), ""),
+        (|it| it.snapshot("drill", COPY, 19, WRITTEN), "drill:NotOurs"),
+        (|it| it.snapshot("other", COPY, 21, &WRITTEN.replace("=k8s", "=dev")), "other:NotOurs"),
+        (|it| it.snapshot("tagged", COPY, 21, &format!("{WRITTEN} KubernetesCluster=k8s")), "tagged:NotOurs"),
+        (|it| it.snapshot("copy", COPY, 21, ROLLBACK), "copy:NotOurs"),
+        (|it| it.restored().snapshot("unreadable", "old", 22, DLM).having('!'), {
+            "written unreadable:Unreadable dlm:Unreadable rollback:Unreadable old:Unreadable"
+        }),
+    ]);
+}
+
+#[test]
+fn nothing_is_deleted_unless_the_cluster_is_safe() {
+    check(&[
+        (|it| it.orphan().set(|it| it.state = ClusterState::Lost), "NotInUse"),
+        (|it| it.orphan().set(|it| it.state = ClusterState::NoQuorum(BTreeMap::new())), "NotInUse"),
+        (|it| it.orphan().set(|it| it.state = ClusterState::BetweenVolumes { are_old_attached: true }), "NotInUse"),
+        (|it| it.orphan().set(|it| it.has_unfinished_restore = true), "RestoreUnfinished"),
+        (|it| it.orphan().volume("new", 0, ROLLBACK), "VolumeWaits"),
+        (|it| it.orphan().volume("drill", 0, "KubernetesCluster=k8s etcd-backup/restore=r-1"), "orphan"),
+        (|it| it.orphan().set(|it| it.chosen = None), "NoGoodBackup"),
+        (|it| it.orphan().set(|it| it.chosen = Some("orphan")), "BackupTooOld"),
+        (|it| it.restored().set(|it| it.chosen = Some("dlm")).lock("dlm"), "BackupTooOld"),
+        // Today's snapshot has the data of a month ago.
+        (|it| it.having('a').orphan(), "BackupTooOld"),
+    ]);
+}
+
+#[test]
+fn the_last_backups_only_go_if_the_cluster_was_deleted_and_the_person_says_so() {
+    check(&[
+        (|it| it.deleted().orphan(), "Deleted"),
+        (|it| it.orphan().with_flag_deleted(), "NotDeleted"),
+        (|it| it.orphan().with_flag_deleted().set(|it| it.state = ClusterState::Lost), "NotDeleted"),
+        (|it| it.deleted().with_flag_deleted().orphan().snapshot("root", "root", 20, ROOT), "orphan root"),
+        (|it| it.deleted().with_flag_deleted().restored(), "written dlm rollback old"),
+        (|it| it.deleted().with_flag_deleted().orphan().lock("orphan"), "orphan:Locked"),
+        (|it| it.deleted().with_flag_deleted().snapshot("manual", "gone", 21, MEMBER), "manual:NotOurs"),
+        (|it| it.deleted().with_flag_deleted().snapshot("last", "gone", 13, DLM), "last:Recent"),
+        (|it| it.deleted().with_flag_deleted().set(|it| it.has_unfinished_restore = true), "RestoreUnfinished"),
+    ]);
+}
+
+/// Each word is a volume that is gone, with a letter for each snapshot, newest first. `P` is the present cluster.
+#[test]
+fn the_last_good_backup_of_each_earlier_kubernetes_cluster_stays() {
+    for (volumes, expected, expected_reads) in [
+        ("PPPPPPPP", "", 2),
+        ("AAAAAAAA", "0-0", 2),
+        ("xxAA", "0-2", 4),
+        ("xxxx", "", 4),
+        // etcd was emptied on this volume, and nobody noticed.
+        ("PPPPPAAAAAAAAAAAA", "0-5", 6),
+        ("PPPxAAAAA", "0-4", 5),
+        ("PBBAA", "0-3 0-1", 5),
+        // A restore has brought the present cluster back.
+        ("BBPP", "0-0", 4),
+        ("AA AA", "0-0", 4),
+        ("aa AA", "1-0", 4),
+        ("PP AA BB", "2-0 1-0", 6),
+        ("!AA PP", "0-2 0-1 0-0", 3),
+    ] {
+        let mut world = World::new();
+        world.having('P');
+        for (volume, letters) in (0..).zip(volumes.split(' ')) {
+            for (day, letter) in (0..).zip(letters.chars()) {
+                world.snapshot(&format!("{volume}-{day}"), &volume.to_string(), 21 + day, DLM);
+                world.snapshots.last_mut().unwrap().started -= SignedDuration::from_secs(volume);
+                world.having(letter);
+            }
+        }
+        let kept = |world: &World| {
+            let (Decision::Prune(items), reads) = world.decide() else { panic!("{volumes}") };
+            let kept = items.iter().filter(|item| !item.is_deleted() && item.reason != Reason::InUse);
+            (kept.map(|item| &item.id).join(" "), reads, items.into_iter().find(|item| item.is_deleted()))
+        };
+        assert_eq!(kept(&world).1, expected_reads, "{volumes}");
+        // Wherever a run is interrupted, the next one keeps the same.
+        loop {
+            let (ids, _, next) = kept(&world);
+            assert_eq!(ids, expected, "{volumes}");
+            let Some(next) = next else { break };
+            world.snapshots.retain(|snapshot| snapshot.id.to_string() != next.id.to_string());
+        }
+    }
+}

@@ -1,0 +1,192 @@
+"""Tests `etcd-backup prune`. What it deletes and keeps is also tested in cli/src/commands/prune/tests.rs."""
+
+import json
+
+import pytest
+
+from harness.command import CTRL_C, QUESTION, without_control_codes
+from harness.images import put_on, replaced_image
+from harness.invariants import assert_runs_on, invoke_offered, volumes_of
+from harness.restore_helpers import ask, calls_of, plan, resources, stopped_at, when_first
+from harness.shell import blocks
+
+NAME = "k8s.mycompany.tld"
+STORE = "s3://my-kops-state"
+POLICY = json.loads(*blocks("docs/guides/security.md", "Permissions for prune", "json"))
+
+
+@pytest.fixture
+def cluster(aws):
+    """A cluster with one member, and three daily snapshots of each volume."""
+    aws.settings |= {"HOURLY_RETAIN_COUNT": "0", "RETAIN_COUNT": "3"}
+    cluster = aws.cluster(NAME, control_plane_nodes=1)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.invoke("converge", {})
+    aws.advance(days=3)
+    return cluster
+
+
+def start(aws, *options, **more):
+    return aws.command_in_background("prune", NAME, *options, environment={"KOPS_STATE_STORE": STORE}, **more)
+
+
+def prune(aws, *options, code=0):
+    done = start(aws, *options, "-o", "json").result()
+    assert done.returncode == code, done
+    return json.loads(done.stdout)
+
+
+def refusal(aws, *options):
+    before = resources(aws)
+    error = prune(aws, "--yes", *options, code=1)
+    assert resources(aws) == before
+    return error["errorType"], error["errorMessage"]
+
+
+def snapshots_of(aws, *volumes):
+    return [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id in volumes]
+
+
+def roll(aws, cluster, days=15):
+    """Replaces the control-plane node some days ago. Returns the snapshots of its root volume."""
+    [node] = cluster.control_plane_nodes
+    attached = {id for id, one in aws.ec2.volumes.items() if one.attachment and one.attachment.instance_id == node}
+    aws.boto("ec2").terminate_instances(InstanceIds=[node])
+    aws.advance(days=days)
+    orphans = snapshots_of(aws, *attached - {*cluster.volumes.values()})
+    assert len(orphans) == 3
+    return orphans
+
+
+@pytest.mark.parametrize("has_stack", [True, False], ids=["stack", "no-stack"])
+def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_stack):
+    """The person has only the permissions that the documentation asks for."""
+    other = aws.cluster("other.mycompany.tld", control_plane_nodes=1, etcd_clusters=("main",))
+    aws.advance(days=1)
+    other.lose_volumes()
+    old = cluster.volumes
+    manual = [taken["id"] for taken in ask(aws, cluster, "backup")["backups"]]
+    locked = snapshots_of(aws, old["main/a"])[0]
+    aws.boto("ec2").lock_snapshot(SnapshotId=locked, LockMode="governance", LockDuration=90)
+    aws.advance(minutes=5)
+    restored = aws.plan_and_restore({"cluster": NAME})
+    left = {id for id in aws.ec2.snapshots if other.name not in aws.ec2.tags[id].values()} - {locked, *manual}
+    left |= {*old.values()}
+    aws.has_stack = has_stack
+    permissions = aws.allow("etcd-backup", [POLICY])
+
+    aws.advance(days=13)
+    assert prune(aws, "--yes")["delete"] == []
+    aws.advance(days=2)
+    before = resources(aws)
+    assert prune(aws, "--older-than", "16d", "--yes")["delete"] == []
+    planned = prune(aws, "--dry-run")
+    assert {item["id"] for item in planned["delete"]} == left and "The rollback ends" in planned["text"]
+    assert {"id": locked, "reason": "locked"} in planned["keep"]
+    # Without a terminal, nobody can be asked.
+    offered = prune(aws)["text"]
+    assert resources(aws) == before
+
+    assert {*invoke_offered(aws, offered)["deleted"]} == left == before.keys() - resources(aws).keys()
+    assert prune(aws, "--yes")["delete"] == [] and not permissions.denied
+    deletions = calls_of(aws, "DeleteSnapshot") + calls_of(aws, "DeleteVolume")
+    assert all(call.access_key_id.startswith("AKIAETCDBACK") for call in deletions), "no function deletes"
+    assert_runs_on(aws, cluster, volumes_of(restored))
+
+
+def test_it_asks_for_the_name_and_stops_if_anything_changes_meanwhile(aws, cluster):
+    orphans = roll(aws, cluster)
+
+    def answer(typed, meanwhile=lambda: None):
+        command = start(aws, terminal=True, columns=80)
+        command.wait_for(QUESTION)
+        meanwhile()
+        command.type(typed)
+        return command.result().returncode, without_control_codes(command.stdout)
+
+    def lock():
+        aws.boto("ec2").lock_snapshot(SnapshotId=orphans[0], LockMode="governance", LockDuration=1)
+
+    for typed, meanwhile, expected_code, expected in [
+        ("yes\n", lambda: None, 1, "nothing was done"),
+        (CTRL_C, lambda: None, 130, "Nothing was deleted"),
+        (f"{NAME}\n", lock, 1, "has changed"),
+        (f"{NAME}\n", lambda: cluster.lose_volumes("events/a"), 1, "has changed"),
+    ]:
+        code, shown = answer(typed, meanwhile)
+        assert (code, expected in shown, calls_of(aws, "DeleteSnapshot")) == (expected_code, True, []), shown
+    code, shown = answer(f"{NAME}\n")
+    assert code == 0 and "Deleted 2 snapshots" in shown and "--yes" not in shown, shown
+    assert aws.ec2.snapshots.keys() & orphans == {orphans[0]}
+
+
+def test_it_goes_on_after_a_refusal_and_finishes_after_a_crash(aws, cluster):
+    orphans = roll(aws, cluster) + roll(aws, cluster)
+    command = start(aws, "--yes")
+    when_first(aws, "DeleteSnapshot", command.kill)
+    assert command.result().returncode == -9
+
+    aws.fail("ec2", "DeleteSnapshot", nth=2, code="InvalidSnapshot.InUse", status=400, message="An image uses it.")
+    answer = prune(aws, "--yes", code=1)
+    assert [failed["id"] for failed in answer["failed"]] == [orphans[2]] == [*aws.ec2.snapshots.keys() & orphans]
+    assert orphans[2] in answer["text"] and "An image uses it." in answer["text"]
+    assert prune(aws, "--yes")["deleted"] == [orphans[2]]
+
+
+def test_it_deletes_nothing_of_a_cluster_that_is_lost_or_emptied(aws, cluster):
+    roll(aws, cluster)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(days=1)
+    assert refusal(aws)[0] == "BackupDoubtful"
+    cluster.lose_volumes()
+    aws.advance(days=15)
+    assert "all volumes of main are lost" in refusal(aws)[1]
+    assert "--deleted is only for" in refusal(aws, "--deleted")[1]
+
+
+@pytest.mark.parametrize("stage", ["creating_volumes", "starting_etcd"])
+def test_it_deletes_nothing_while_a_restore_is_unfinished(aws, cluster, stage):
+    roll(aws, cluster)
+    stopped_at(aws, cluster, stage)
+    assert "a restore is unfinished" in refusal(aws)[1]
+    # As if the restore ran on another computer.
+    aws.has_stack = False
+    assert ("hasn't used or deleted it" if stage == "creating_volumes" else "is down") in refusal(aws)[1]
+
+
+def test_it_deletes_nothing_without_a_backup_since_the_restore(aws, cluster):
+    assert aws.plan_and_restore({"cluster": NAME}, settings={"STATE_STORE": ""})["stage"] == "done"
+    # kops has backed up the restored etcd, but not here.
+    kind, message = refusal(aws, "--older-than", "0s", "--state", f"{STORE}/elsewhere")
+    assert kind == "NoBackup"
+    invoke_offered(aws, message)
+    assert prune(aws, "--yes", "--older-than", "0s", "--state", f"{STORE}/elsewhere")["deleted"]
+
+
+def test_the_last_backup_from_before_a_loss_that_nobody_has_noticed_stays(aws, cluster):
+    volume = cluster.volumes["main/a"]
+    good = snapshots_of(aws, volume)[-1]
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(days=1)
+    empty = snapshots_of(aws, volume)[-1]
+    aws.plan_and_restore({"cluster": NAME, "backup": empty})
+    aws.advance(days=15)
+    assert {"id": good, "reason": "other_cluster"} in prune(aws, "--yes")["keep"]
+    assert snapshots_of(aws, volume) == [good]
+    assert prune(aws, "--yes")["delete"] == []
+    assert plan(aws, cluster, backup=good)["backup"]["id"] == good
+
+
+def test_the_last_backups_of_a_deleted_cluster_need_the_option(aws, cluster):
+    cluster.delete_by_kops(STORE)
+    aws.advance(days=15)
+    permissions = aws.allow("etcd-backup", [POLICY])
+    planned = invoke_offered(aws, refusal(aws)[1])
+    assert "these are its last backups" in planned["text"] and len(aws.ec2.snapshots) == 9
+    assert len(prune(aws, "--deleted", "--yes")["deleted"]) == 9
+    assert not aws.ec2.snapshots and not permissions.denied
+
+
+def test_an_age_needs_a_unit_and_is_not_negative(aws):
+    for age in ("14", "-1d", "1d ago", "1mo"):
+        assert aws.command("prune", NAME, f"--older-than={age}").returncode == 2
