@@ -62,7 +62,16 @@ def test_everything_is_created_once(aws):
 
     written = writes(aws)
     answer = aws.invoke("converge", {})
-    assert (answer["outcome"], answer["changes"], answer["text"]) == ("unchanged", [], "Nothing to change.")
+    assert (answer["outcome"], answer["changes"]) == ("unchanged", [])
+    assert answer["text"].splitlines() == [
+        "Nothing to change.",
+        "",
+        f"  Policy   etcd data lifecycle policy ({answer['policy_id']}), enabled",
+        "  Volumes  0, with the tag k8s.io/role/master=1",
+        "  Daily    at 06:00 UTC, 14 kept",
+        "  Hourly   24 kept",
+        "  Role     dlm-lifecycle-role",
+    ]
     assert writes(aws) == written
     assert not aws.messages
 
@@ -295,6 +304,7 @@ def test_a_policy_that_keeps_snapshots_by_age_is_repaired(aws):
     aws.invoke("converge", SCHEDULE)
     rules = [schedule["RetainRule"] for schedule in policy.details["Schedules"]]
     assert (policy.state, rules) == ("ENABLED", [retention, {"Interval": 1, "IntervalUnit": "DAYS"}])
+    assert "  Hourly   kept for 1 day\n" in aws.invoke("converge", {"action": "plan"})["text"]
     assert aws.invoke("converge", SCHEDULE)["outcome"] == "unchanged"
 
 

@@ -27,7 +27,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     (tmp_path / "backup.tf").unlink()
     terraform("plan", "-detailed-exitcode")
 
-    assert aws.invoke("converge", {"action": "plan"})["text"] == "Nothing to change."
+    assert aws.invoke("converge", {"action": "plan"})["changes"] == []
     daily, weekly, hourly = policy.details["Schedules"]
     assert daily == {**before[0], "RetainRule": {"Count": 14}}
     assert weekly == before[1]

@@ -36,6 +36,8 @@ pub struct Desired {
     pub details: PolicyDetails,
     /// How the daily check locks the policy's snapshots, once converge manages it.
     pub snapshot_lock: Option<LockMode>,
+    /// How many volumes have one of the target tags. `None` if they weren't listed.
+    pub volume_count: Option<usize>,
     /// What can't be as configured, and what people should know about the changes.
     pub warnings: Vec<String>,
 }
@@ -66,6 +68,7 @@ impl Desired {
             unused_actions: actions.iter().filter(|(_, is_used)| !is_used).map(|(action, _)| *action).collect(),
             details,
             snapshot_lock: settings.snapshot_lock,
+            volume_count: None,
             warnings,
         }
     }

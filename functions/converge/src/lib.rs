@@ -17,7 +17,7 @@ use etcd_backup_aws::dlm::{self, ENABLED, Policy};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::iam::{self, Role};
 use etcd_backup_aws::{Aws, ec2, sns};
-use etcd_backup_core::cluster::tags;
+use etcd_backup_core::cluster::{Volume, tags};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::error::{AwsError, Error, read_event};
 use etcd_backup_core::settings::Settings;
@@ -138,6 +138,8 @@ async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Ac
 /// The policy is written all the same, so that snapshots begin as soon as the tag is gone.
 async fn check_volumes(aws: &Aws, desired: &mut Desired, shell: &Shell) -> Vec<DuplicateTag> {
     let volumes = ec2::volumes(aws, ec2::has_tag_key(dlm::target_keys(&desired.details))).await;
+    let is_target = |volume: &&Volume| dlm::targets(&desired.details, &volume.tags);
+    desired.volume_count = volumes.as_ref().ok().map(|volumes| volumes.iter().filter(is_target).count());
     let volumes = volumes.unwrap_or_else(|error| {
         desired.warnings.push(format!("The tags of the volumes were not checked, because {error}"));
         Vec::new()

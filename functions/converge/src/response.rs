@@ -1,7 +1,9 @@
 //! The response to an invocation.
 
-use etcd_backup_aws::dlm::Policy;
-use etcd_backup_core::dlm::keep_or_adopt;
+use aws_sdk_dlm::types::Schedule;
+use etcd_backup_aws::dlm::{Policy, pairs};
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
+use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::shell::Shell;
 use serde::Serialize;
@@ -54,11 +56,14 @@ impl Response {
             Action::Apply => (Outcome::Changed, "Changed:"),
             Action::Plan => (Outcome::Drifted, "To change:"),
         };
-        let warnings = [warnings(actual, shell), desired.warnings].concat();
         let mut text = heading.to_owned();
         for change in &changes {
             text += &format!("\n{change}");
         }
+        if let Some(id) = policy_id.as_ref().filter(|_| outcome != Outcome::Drifted) {
+            text += &format!("\n{}", overview(id, &desired));
+        }
+        let warnings = [warnings(actual, shell), desired.warnings].concat();
         for warning in &warnings {
             text += &format!("\n\nWarning: {warning}");
         }
@@ -81,6 +86,36 @@ impl Response {
             outcome == Outcome::Drifted && (situation == Situation::NeedsConsent || !actual.other_policies.is_empty());
         Self { action, outcome, policy_id, role_arn: desired.role_arn, changes, warnings, needs_decision, text }
     }
+}
+
+/// What the policy does, now that it is as desired. This includes what an adopted policy has kept.
+fn overview(policy_id: &str, desired: &Desired) -> String {
+    let tags = pairs(desired.details.target_tags());
+    let tags = Vec::from_iter(tags.iter().map(|(key, value)| sanitize(&format!("{key}={value}"))));
+    let number = desired.volume_count.map_or("all".to_owned(), |number| format!("{number},"));
+    let mut rows = vec![
+        ("Policy", format!("{DLM_POLICY_DESCRIPTION} ({policy_id}), enabled")),
+        ("Volumes", format!("{number} with the tag {}", tags.join(" or "))),
+    ];
+    rows.extend(desired.details.schedules().iter().filter_map(schedule_row));
+    rows.push(("Role", desired.role_arn.rsplit('/').next().unwrap_or_default().to_owned()));
+    rows.iter().map(|(label, text)| format!("\n  {label:7}  {text}")).collect()
+}
+
+fn schedule_row(schedule: &Schedule) -> Option<(&'static str, String)> {
+    let (create, retain) = (schedule.create_rule()?, schedule.retain_rule()?);
+    let kept = match (retain.interval(), retain.interval_unit()) {
+        (Some(age @ 1..), Some(unit)) => {
+            format!("kept for {}", count(age as usize, unit.as_str().to_lowercase().trim_end_matches('s')))
+        }
+        _ => format!("{} kept", retain.count().unwrap_or_default()),
+    };
+    Some(match (create.interval(), create.times()) {
+        (Some(1), _) => ("Hourly", kept),
+        (Some(24), [time]) => ("Daily", format!("at {time} UTC, {kept}")),
+        (Some(hours), _) => ("Every", format!("{hours} hours, {kept}")),
+        (None, _) => ("At", format!("{}, {kept}", sanitize(create.cron_expression()?))),
+    })
 }
 
 fn locks_will_begin(mode: LockMode) -> String {

@@ -74,7 +74,8 @@ impl Policy {
     }
 }
 
-fn targets(details: &PolicyDetails, tags: &Tags) -> bool {
+/// Whether a policy with these details takes snapshots of a volume with these tags.
+pub fn targets(details: &PolicyDetails, tags: &Tags) -> bool {
     pairs(details.target_tags()).into_iter().any(|(key, value)| tags.get(&key) == Some(&value))
 }
 
