@@ -29,7 +29,7 @@ def restore(aws, cluster, **options):
 
 
 def rows(text):
-    return re.findall(r"^  \d{4}-.*", text, re.MULTILINE)
+    return re.split(r"^  \d{4}-", text, flags=re.MULTILINE)[1:]
 
 
 def items(aws):
@@ -176,13 +176,13 @@ def test_a_restore_works_if_no_verification_can_be_remembered(aws):
 # list
 
 
-def test_list_has_snapshots_from_before_and_after_a_restore_in_two_lines(aws):
+def test_list_has_snapshots_from_before_and_after_a_restore_apart(aws):
     cluster = aws.cluster(etcd_clusters=("main",))
     before = cluster.back_up()
     aws.boto("ec2").delete_snapshot(SnapshotId=before.pop("main/c"))
     restore(aws, cluster)
     after = cluster.back_up()
-    found = [{*re.findall(r"snap-\w+", row)} for row in rows(ask(aws, cluster, "list")["text"])]
+    found = [{*re.findall(r"snap-\w+", row)} for row in rows(ask(aws, cluster, "list", all=True)["text"])]
     assert found == [{*after.values()}, {*before.values()}]
 
 
@@ -194,10 +194,10 @@ def test_list_shows_the_newest_backups_and_one_for_each_earlier_day(aws):
         aws.advance(hours=4)
     answer = json.loads(aws.command("list", cluster.name, "-o", "json").stdout)
     assert [backup["id"] for backup in answer["backups"]] == taken[::-1]
-    assert answer["text"].splitlines()[1].split() == ["TIME", "KIND", "ID", "CONTENTS"]
+    assert answer["text"].splitlines()[2].split() == ["TIME", "(UTC)", "KIND", "ID", "NOTES"]
     assert re.findall(r"snap-\w+", answer["text"]) == [*taken[:-11:-1], taken[5], taken[0]]
-    assert "To see 12 more backups" in answer["text"]
-    assert re.findall(r"snap-\w+", invoke_offered(aws, answer["text"])["text"]) == taken[::-1]
+    assert "12 more backups, which --all shows" in answer["text"]
+    assert re.findall(r"snap-\w+", aws.command("list", cluster.name, "--all").stdout) == taken[::-1]
 
 
 def test_list_does_not_hide_the_last_good_backup_before_a_loss(aws, backups):
@@ -206,7 +206,7 @@ def test_list_does_not_hide_the_last_good_backup_before_a_loss(aws, backups):
     for _ in range(14):
         backups.by_kops(emptied(aws.now))
     refusal(plan, aws, backups.cluster)
-    assert re.search(f"{good} .* 1 pod, ", ask(aws, backups.cluster, "list")["text"])
+    assert re.search(f"{good} .* 1 pod\n", ask(aws, backups.cluster, "list")["text"])
 
 
 @pytest.mark.parametrize("has_stack", [True, False])

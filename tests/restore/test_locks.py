@@ -8,7 +8,7 @@ from botocore.exceptions import ClientError
 
 from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
-from harness.invariants import assert_runs_on, invoke_offered, run_commands, volumes_of
+from harness.invariants import assert_runs_on, run_commands, volumes_of
 from harness.restore_helpers import apply, ask, calls_of, deny
 
 OFF = [{"Key": "etcd-backup", "Value": "off"}]
@@ -64,6 +64,9 @@ def test_each_day_one_daily_snapshot_is_read_and_locked(aws, settings, mode):
     for id in locks(aws):
         assert aws.ec2.tags[id]["aws:dlm:lifecycle-schedule-name"].startswith("Daily") and listed[id]["good"]
     assert {id for id, backup in listed.items() if "locked_until" in backup} == {*locks(aws)}
+    text = ask(aws, cluster, "list")["text"]
+    assert {*re.findall(r"(snap-\w+) \+2 +locked until 2026-1", text)} == {*locks(aws)}
+    assert max(len(line) for line in text.splitlines() if line.startswith("  ")) <= 80, text
     aws.page_size = 1
     audit = aws.invoke("audit", {})
     assert audit["clusters"][0]["locked_until"].startswith("2026-12-01T07:3") and not audit["findings"]
@@ -130,9 +133,8 @@ def test_three_weeks_after_etcd_was_emptied_its_data_comes_back(aws, restore_rul
     check(aws, days=19)
     assert [call.parameters["LockDuration"] for call in calls_of(aws, "LockSnapshot")].count(90) == 1
     assert not findings(aws)
-    _, marked = ask(aws, cluster, "list")["text"].split("long lock")
-    assert re.findall(r"(snap-\w+)  locked until 2027-02-21", marked) == [good] and marked.count("locked until") == 1
-    done = apply(aws, invoke_offered(aws, marked))
+    assert re.findall(r"(snap-\w+) +locked until 2027-02-21", ask(aws, cluster, "list")["text"]) == [good]
+    done = apply(aws, ask(aws, cluster, "plan", backup=good))
     assert (done["stage"], done["backup"]["id"]) == ("done", good)
 
 

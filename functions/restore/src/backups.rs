@@ -1,6 +1,7 @@
 //! The actions `list` and `backup`.
 
 use std::collections::BTreeSet;
+use std::mem;
 
 use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
@@ -8,23 +9,24 @@ use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER
 use etcd_backup_core::cluster::tags::{ETCD, RESTORE, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::format::{count, utc};
+use etcd_backup_core::format::count;
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey, VolumeId};
+use etcd_backup_core::lock::Locks;
 use etcd_backup_core::restore::{Action, BackupList, ClusterList, Event, ListedBackup, Problem, TakenSnapshot};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use futures::future::join_all;
 use itertools::Itertools;
+use jiff::Timestamp;
 
-use crate::{Context, locks, schedule, tags};
+use crate::{Context, schedule, tags};
 
 /// How many of the newest lines the text of `list` always has.
 const NEWEST_LINES: usize = 10;
 /// How many backups its response has. Lambda returns at most 6 MB.
 const LISTED_MAX: usize = 20_000;
 
-/// The backups in one line of `list`: one of kops, or the snapshots of one run. The newest is first.
+/// The backups of one time in `list`: one of kops, or the snapshots of one run. The newest is first.
 type Run<'a> = Vec<&'a Backup>;
 
 /// Lists the clusters of which EC2 has a trace.
@@ -38,7 +40,7 @@ pub async fn list_clusters(context: Context<'_>) -> Result<ClusterList, AwsError
     let text = match names.first() {
         None => format!("EC2 has no cluster in {region}. Check the Region and the account. {unsearched}."),
         Some(first) => format!(
-            "The clusters in {region}:\n  {}\n{unsearched}. To see the backups of a cluster:\n{}",
+            "The clusters in {region}:\n  {}\n{unsearched}.\nTo see the backups of a cluster:\n{}",
             names.iter().join("\n  "),
             context.shell.etcd_backup("list", first)
         ),
@@ -50,7 +52,10 @@ pub async fn list_clusters(context: Context<'_>) -> Result<ClusterList, AwsError
 pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<ListedBackup>, Problem> {
     let cluster = &event.cluster;
     let catalog = Catalog::new(context.aws, context.settings, cluster).await?;
-    let locks = etcd_backup_aws::locks::all(context.aws).await;
+    let (locks, locks_note) = match etcd_backup_aws::locks::all(context.aws).await {
+        Ok(locks) => (locks, String::new()),
+        Err(error) => (Locks::new(), format!("\nThe locks of the snapshots were not looked at, because {error}")),
+    };
     let backups = &catalog.backups;
     let plan = Event::new(Action::Plan, cluster);
     let set_aside = SetAside::find(&catalog.snapshots).text(&plan.request(context.shell));
@@ -62,27 +67,24 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
             format!("{cluster} only has backups that a plan doesn't take by itself.{}\n{text}", unchecked_after(' '))
         }
         text => format!(
-            "The backups of {cluster}, newest first:{}{}\nTo see what a restore would do:\n{}{}",
-            lines(backups, event, context.shell),
+            "The backups of {cluster}, newest first:\n{}\n{}\nTo see what a restore would do:\n{}{}",
+            lines(backups, &locks, event.all),
             unchecked_after('\n'),
             plan.command(context.shell),
             text.map(|text| format!("\n{text}")).unwrap_or_default()
         ),
-    } + &locks::note(&locks, backups, cluster, context.shell)
+    } + &locks_note
         + &state_store_note(catalog.state_store.failure.as_ref());
-    let locked_until = |backup: &Backup| Some(locks::lock_of(locks.as_ref().ok()?, backup)?.until);
     let newest = backups.all.iter().take(LISTED_MAX);
     Ok(BackupList {
         action: Action::List,
         cluster: cluster.clone(),
-        backups: newest
-            .map(|backup| ListedBackup { locked_until: locked_until(backup), ..listed(backup, backups) })
-            .collect(),
+        backups: newest.map(|backup| listed(backup, backups, &locks)).collect(),
         text,
     })
 }
 
-fn listed(backup: &Backup, backups: &Backups) -> ListedBackup {
+fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {
     let (good, contents) = match backups.known.get(&backup.id) {
         Some(Verification::Good(metadata)) => {
             let mut contents = metadata.contents(backup.at);
@@ -100,42 +102,68 @@ fn listed(backup: &Backup, backups: &Backups) -> ListedBackup {
         doubtful: backups.is_doubtful(backup),
         pending: backup.is_pending,
         contents,
-        locked_until: None,
+        locked_until: locked_until(backup, locks),
     }
 }
 
-fn lines(backups: &Backups, event: &Event, shell: &Shell) -> String {
+fn locked_until(backup: &Backup, locks: &Locks) -> Option<Timestamp> {
+    Some(locks.get(backup.id.snapshot()?)?.until)
+}
+
+/// The table, and how to see what it leaves out. Only the reason why a backup is bad can be longer than 80 columns.
+fn lines(backups: &Backups, locks: &Locks, all: bool) -> String {
     let runs = taken_together(backups);
     if runs.is_empty() {
         return "\n  none yet".to_owned();
     }
-    let shown = if event.all { runs.iter().collect() } else { overview(&runs, backups) };
-    let ids = |run: &Run| run.iter().map(|backup| &backup.id).join(" ");
-    let width = shown.iter().map(|run| ids(run).len()).max().unwrap_or_default();
-    let mut text = format!("\n  {:20}  {:8}  {:width$}  CONTENTS", "TIME", "KIND", "ID");
-    for run in &shown {
-        let remarks = run.iter().filter_map(|backup| remark(listed(backup, backups))).unique().join("; ");
-        let at = utc(run[0].at);
-        let kind = run[0].source.kind();
-        text += format!("\n  {at}  {kind:8}  {:width$}  {remarks}", ids(run)).trim_end();
+    let row = |time: &str, kind: &str, id: &str, note: &str| {
+        format!("\n  {time:16}  {kind:4}  {id:27}  {note}").trim_end().to_owned()
+    };
+    let shown = if all { runs.iter().collect() } else { overview(&runs, backups, locks) };
+    let has_others = !all && shown.iter().any(|run| run.len() > 1);
+    let mut text = row("TIME (UTC)", "KIND", if has_others { "ID (+ OTHER MEMBERS)" } else { "ID" }, "NOTES");
+    let mut hidden = backups.all.len();
+    for run in shown {
+        let named = if all { run.clone() } else { worth_naming(run, backups, locks) };
+        hidden -= named.len();
+        let mut time = run[0].at.strftime("%F %R").to_string();
+        let mut kind = if run[0].source == Source::StateStore { "kops" } else { "EBS" };
+        let mut others = if run.len() > named.len() { format!(" +{}", run.len() - named.len()) } else { String::new() };
+        for backup in named {
+            let mut id = format!("{}{}", backup.id, mem::take(&mut others));
+            for note in notes(backup, backups, locks).into_iter().pad_using(1, |_| String::new()) {
+                text += &row(&mem::take(&mut time), mem::take(&mut kind), &mem::take(&mut id), &note);
+            }
+        }
     }
-    let hidden = backups.all.len() - shown.iter().map(|run| run.len()).sum::<usize>();
-    if event.all && hidden > 0 {
+    if all && hidden > 0 {
         text += &format!("\n  and {}", count(hidden, "older backup"));
     } else if hidden > 0 {
-        let all = Event { all: true, ..event.clone() };
-        text += &format!("\nTo see {}:\n{}", count(hidden, "more backup"), all.command(shell));
+        text += &format!("\n  and {}, which --all shows", count(hidden, "more backup"));
     }
     text
 }
 
+/// The best known backup of a run, and those that are locked or stand out.
+fn worth_naming<'a>(run: &Run<'a>, backups: &Backups, locks: &Locks) -> Run<'a> {
+    let is_locked = |backup: &Backup| locked_until(backup, locks).is_some();
+    let rank = |backup: &&&Backup| {
+        let revision = backups.metadata(backup).map(|metadata| metadata.revision);
+        (is_ordinary(backup, backups), is_locked(backup), revision)
+    };
+    let best = run.iter().max_by_key(rank);
+    let is_named = |backup: &&&Backup| Some(*backup) == best || is_locked(backup) || !is_ordinary(backup, backups);
+    run.iter().filter(is_named).copied().collect()
+}
+
 /// The newest runs, one for each earlier day, and all that stand out.
-fn overview<'a>(runs: &'a [Run<'a>], backups: &Backups) -> Vec<&'a Run<'a>> {
+fn overview<'a>(runs: &'a [Run<'a>], backups: &Backups, locks: &Locks) -> Vec<&'a Run<'a>> {
     let indexes = || 0..runs.len();
     let first = |index: usize| runs[index][0];
     let is_by_kops = |index: usize| first(index).source == Source::StateStore;
     let is_ordinary = |index: usize| runs[index].iter().all(|backup| is_ordinary(backup, backups));
     let mut shown = BTreeSet::from_iter(indexes().filter(|&index| index < NEWEST_LINES || !is_ordinary(index)));
+    shown.extend(indexes().filter(|&index| runs[index].iter().any(|backup| locked_until(backup, locks).is_some())));
     shown.extend(indexes().unique_by(|&index| is_by_kops(index)));
     // The last one before each restore.
     shown.extend(indexes().skip(1).filter(|&index| backups.is_restored_between(first(index), first(index - 1))));
@@ -161,14 +189,27 @@ fn is_ordinary(backup: &Backup, backups: &Backups) -> bool {
     }
 }
 
-/// What is known about a backup.
-fn remark(backup: ListedBackup) -> Option<String> {
-    match backup.good {
-        _ if backup.pending => Some("EC2 is still writing it".to_owned()),
-        _ if backup.doubtful => Some("doubtful: another Kubernetes cluster than before".to_owned()),
-        Some(false) => Some(format!("not good: {}", backup.contents?)),
-        _ => backup.contents,
+/// What is known about a backup, in short lines.
+fn notes(backup: &Backup, backups: &Backups, locks: &Locks) -> Vec<String> {
+    let mut notes = Vec::from_iter(locked_until(backup, locks).map(|end| end.strftime("locked until %F").to_string()));
+    match backups.known.get(&backup.id) {
+        _ if backup.is_pending => notes.push("EC2 is still writing it".to_owned()),
+        _ if backups.is_doubtful(backup) => notes.push("doubtful: another cluster".to_owned()),
+        Some(Verification::Damaged(reason)) => notes.push(format!("not good: {reason}")),
+        Some(Verification::Good(metadata)) => {
+            notes.push(format!("{}, {}", count(metadata.namespaces, "namespace"), count(metadata.pods, "pod")));
+            if metadata.data_at + TAKEN_TOGETHER < backup.at {
+                notes.push(metadata.data_at.strftime("data of %F %R").to_string());
+            }
+            // After a failed upgrade, people look for the last backup with the old version.
+            let newest = backups.all.iter().find_map(|backup| backups.metadata(backup)?.kubernetes_version.as_ref());
+            let version = metadata.kubernetes_version.as_ref().filter(|version| Some(*version) != newest);
+            notes.extend(version.map(|version| format!("Kubernetes {version}")));
+            notes.extend(metadata.fault.map(|fault| format!("faulty, because {fault}")));
+        }
+        _ => {}
     }
+    notes
 }
 
 /// Groups the snapshots of different members that were taken at nearly the same time, without a restore in between.

@@ -4,25 +4,18 @@ mod decide;
 
 use etcd_backup_aws::{Aws, dlm, locks};
 use etcd_backup_backups::Catalog;
-use etcd_backup_core::backup::{Backup, Backups};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
-use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode, Locks};
+use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use etcd_backup_core::restore::{Kept, Locking, Problem};
-use etcd_backup_core::shell::{Shell, ShellCommand};
-use itertools::Itertools;
 use jiff::Timestamp;
 use tokio::time::timeout;
 
 use self::decide::{Situation, Step};
 use crate::Context;
-
-/// How many long locks the text of `list` names.
-const NAMED_MAX: usize = 5;
 
 /// Locks the snapshot that is due, if any, and adds the outcome to the cluster's latest check.
 ///
@@ -120,33 +113,4 @@ async fn set_lock(
     }
     tracing::info!(%snapshot, %mode, days, "snapshot locked");
     Ok(())
-}
-
-/// The lock of a backup.
-pub fn lock_of<'a>(locks: &'a Locks, backup: &Backup) -> Option<&'a Lock> {
-    locks.get(backup.id.snapshot()?)
-}
-
-/// The lines of `list` about the snapshots with long locks. Weeks after a loss, they are too old for its other lines.
-pub fn note(locks: &Result<Locks, AwsError>, backups: &Backups, cluster: &ClusterName, shell: &Shell) -> String {
-    let locks = match locks {
-        Ok(locks) => locks,
-        Err(error) => return format!("\nThe locks of the snapshots were not looked at, because {error}"),
-    };
-    let locked = backups.all.iter().filter_map(|backup| Some((backup, lock_of(locks, backup)?)));
-    let long = locked.filter(|(_, lock)| lock.is_long()).collect_vec();
-    let Some((newest, _)) = long.first() else {
-        return String::new();
-    };
-    let mut text =
-        "\nThese snapshots have a long lock. After a loss, the stack gives one to the last good snapshot:".to_owned();
-    for (backup, lock) in long.iter().take(NAMED_MAX) {
-        text += &format!("\n  {}  snapshot  {}  locked until {}", utc(backup.at), backup.id, utc(lock.until));
-        text.extend(backups.metadata(backup).map(|metadata| format!("; {}", metadata.contents(backup.at))));
-    }
-    if long.len() > NAMED_MAX {
-        text += &format!("\n  and {} older ones", long.len() - NAMED_MAX);
-    }
-    let plan = ShellCommand::new("etcd-backup restore").arg(cluster).option("--backup", &newest.id).words("--dry-run");
-    format!("{text}\nTo see what a restore of {} would do:\n{}", newest.id, shell.with_place(plan))
 }
