@@ -21,6 +21,7 @@ use std::process::exit;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use futures::TryFutureExt;
+use itertools::Itertools;
 
 use crate::args::{ClusterArgs, Format, ObjectArgs, Options, RestoreArgs, wrong_usage};
 use crate::client::Client;
@@ -29,16 +30,24 @@ use crate::reader::Reader;
 use crate::ui::Ui;
 use crate::watch;
 
-/// Restores the etcd of kops clusters on AWS, from kops's own backups or from snapshots.
-///
-/// If the stack etcd-backup is deployed, this invokes its functions. Otherwise it does the same work here, with your
-/// credentials.
+/// The commands in the order of the help. Those that aren't named here are in the last group.
+const GROUPS: [(&str, &[&str]); 4] = [
+    ("Back up and check", &["converge", "audit", "backup", "list", "drill", "prune"]),
+    ("Restore", &["restore", "status", "cancel"]),
+    ("Look into backups", &["get", "diff", "history", "undelete", "download"]),
+    ("Other commands", &[]),
+];
+
+/// Backs up, checks and restores the etcd of kops clusters on AWS. If the stack etcd-backup is deployed, this invokes
+/// its functions. Otherwise it does the same work here, with your credentials.
 #[derive(Parser)]
 #[command(
     version,
-    max_term_width = 100,
+    max_term_width = 80,
     propagate_version = true,
-    after_help = "To see how a cluster would be restored: etcd-backup restore CLUSTER --dry-run"
+    help_template = help_template(),
+    after_help = "Each command has an example in its --help. If a cluster is down, begin with:\n  \
+        etcd-backup restore CLUSTER --dry-run"
 )]
 pub struct Cli {
     #[command(subcommand)]
@@ -49,7 +58,7 @@ pub struct Cli {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Restore the etcd of a cluster: show the plan, ask, and apply it
+    /// Restore a cluster's etcd: show the plan, ask, and apply it
     #[command(after_help = "A restore writes the backup to new volumes, and terminates all control-plane nodes. \
         New ones replace them. The API server is down for about 10 minutes, and all changes since the backup are lost.\n\n\
         Examples:\n  etcd-backup restore k8s.mycompany.tld --dry-run\n  etcd-backup restore k8s.mycompany.tld --at '90m ago'")]
@@ -57,42 +66,52 @@ pub enum Command {
     /// Show how far the latest restore is
     #[command(after_help = "Example:\n  etcd-backup status k8s.mycompany.tld --watch")]
     Status(status::Arguments),
-    /// End a restore that hasn't touched the cluster, and delete what it has created
-    #[command(after_help = "Example:\n  etcd-backup cancel k8s.mycompany.tld")]
+    /// End a restore that hasn't touched the cluster yet
+    #[command(after_help = "This deletes the volumes and snapshots that the restore has created.\n\n\
+        Example:\n  etcd-backup cancel k8s.mycompany.tld")]
     Cancel(RestoreArgs),
-    /// Prove that a restore works: do all of it up to the first change to the cluster, and delete it again
-    #[command(after_help = "Example:\n  etcd-backup drill k8s.mycompany.tld")]
+    /// Rehearse a restore up to its new volumes, and delete them
+    #[command(
+        after_help = "A drill writes the newest backup to snapshots, reads it back, creates volumes, and deletes all \
+        of it. It never touches the cluster, and never starts etcd. So it doesn't show that new control-plane nodes \
+        would boot.\n\nExample:\n  etcd-backup drill k8s.mycompany.tld"
+    )]
     Drill(ClusterArgs),
     /// List the backups of a cluster, or the clusters
     #[command(after_help = "Example:\n  etcd-backup list k8s.mycompany.tld")]
     List(list::Arguments),
-    /// Take snapshots of a cluster's etcd volumes now, and wait until they are completed
+    /// Take snapshots of a cluster's etcd volumes now
     #[command(after_help = "Example:\n  etcd-backup backup k8s.mycompany.tld")]
     Backup(ClusterArgs),
-    /// Say whether each cluster could be restored, and what is wrong with its backups
+    /// Say whether each cluster can be restored, and what is wrong
     #[command(after_help = "Example:\n  etcd-backup audit --state s3://my-kops-state")]
     Audit(audit::Arguments),
-    /// Show what differs in the DLM policy that takes the snapshots, and in its IAM role
-    #[command(after_help = "Example:\n  etcd-backup converge --region eu-west-2")]
+    /// Check or correct the DLM policy that takes the snapshots
+    #[command(after_help = "Without --yes, this only shows what differs in the policy and in its IAM role.\n\n\
+        Example:\n  etcd-backup converge --region eu-west-2")]
     Converge(converge::Arguments),
-    /// Delete the snapshots and volumes that DLM and restores leave behind
-    #[command(after_help = "Example:\n  etcd-backup prune k8s.mycompany.tld --older-than 30d --dry-run")]
+    /// Delete old snapshots and volumes that nothing else deletes
+    #[command(
+        after_help = "DLM never deletes the snapshots of a volume that is gone, and a restore keeps the old volumes. \
+        prune shows which of them it would delete, and asks. It always uses your own credentials.\n\n\
+        Example:\n  etcd-backup prune k8s.mycompany.tld --older-than 30d --dry-run"
+    )]
     Prune(prune::Arguments),
     /// Show what is in a backup, or some of its objects
     #[command(after_help = "Example:\n  etcd-backup get k8s.mycompany.tld deployment/web -n shop -o yaml")]
     Get(ObjectArgs),
-    /// Show which objects were created, changed and deleted between two backups
+    /// Show which objects differ between two backups
     #[command(after_help = "Example:\n  etcd-backup diff k8s.mycompany.tld --from '2h ago' -n shop --patch")]
     Diff(diff::Arguments),
-    /// Show each change of objects with its time, from etcd's log or from neighbouring backups
+    /// Show each change of objects, with its time
     #[command(after_help = "Example:\n  etcd-backup history k8s.mycompany.tld -n shop --since '30m ago'")]
     History(history::Arguments),
-    /// Print the objects that were deleted in a period, as YAML for kubectl create -f -
+    /// Print deleted objects as YAML for kubectl create
     #[command(
         after_help = "Example:\n  etcd-backup undelete k8s.mycompany.tld -n shop --secrets | kubectl create -f -"
     )]
     Undelete(undelete::Arguments),
-    /// Save a backup as a file for etcdutl snapshot restore. It has all Secrets
+    /// Save a backup, with all Secrets, as a file for etcdutl
     #[command(after_help = "Example:\n  etcd-backup download k8s.mycompany.tld ./etcd.db")]
     Download(download::Arguments),
     /// Show a runbook or a guide, or explain a finding or an error
@@ -101,6 +120,27 @@ pub enum Command {
     /// Print the script that completes commands in a shell
     #[command(after_help = "Example:\n  etcd-backup completions bash > etcd-backup.bash")]
     Completions(completions::Arguments),
+}
+
+/// clap can't list commands in groups.
+fn help_template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new(""));
+    let place = |name: &str| {
+        let mut groups = GROUPS.iter().enumerate();
+        let found = groups.find_map(|(group, (_, names))| Some((group, names.iter().position(|one| *one == name)?)));
+        found.unwrap_or((GROUPS.len() - 1, 0))
+    };
+    let (header, literal) = (*all.get_styles().get_header(), *all.get_styles().get_literal());
+    let commands = all.get_subcommands().filter(|one| !one.is_hide_set()).sorted_by_key(|one| place(one.get_name()));
+    let mut text = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (group, commands) in &commands.chunk_by(|one| place(one.get_name()).0) {
+        text += &format!("\n{header}{}:{header:#}\n", GROUPS[group].0);
+        for command in commands {
+            let about = command.get_about().cloned().unwrap_or_default();
+            text += &format!("  {literal}{:11}{literal:#}  {about}\n", command.get_name());
+        }
+    }
+    format!("{text}\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
 impl Command {

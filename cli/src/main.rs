@@ -13,6 +13,7 @@ mod span;
 mod ui;
 mod watch;
 
+use std::env;
 use std::process::exit;
 
 use clap::parser::ValueSource;
@@ -25,7 +26,8 @@ use crate::ui::{Ui, note_write, write_failure};
 
 #[tokio::main]
 async fn main() {
-    let mut cli = Cli::try_parse().unwrap_or_else(|error| {
+    let help = (env::args_os().len() == 1).then(|| "--help".into());
+    let mut cli = Cli::try_parse_from(env::args_os().chain(help)).unwrap_or_else(|error| {
         if error.use_stderr() {
             error.exit();
         }
