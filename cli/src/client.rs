@@ -153,8 +153,7 @@ impl<'a> Client<'a> {
         };
         serde_json::from_value(response).map_err(|error| {
             let message = format!(
-                "The response of {} can't be read: {error}. Use the same version of etcd-backup as the stack, or add \
-                 --local.",
+                "The response of {} can't be read: {error}. Use the same version of etcd-backup as the stack.",
                 function.name()
             );
             Failure::new(ErrorKind::AwsError, message)

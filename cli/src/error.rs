@@ -1,6 +1,7 @@
 //! How a command ends: why it has failed, and its exit code.
 
 use etcd_backup_core::error::{AwsError, Error, ErrorKind};
+use etcd_backup_core::format::more;
 use etcd_data::ReadError;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,20 @@ impl Failure {
 
     pub fn is(&self, kind: ErrorKind) -> bool {
         self.kind == <&str>::from(kind)
+    }
+
+    /// Lets the message end with one topic: its own, or else that of its kind.
+    pub fn with_topic(self) -> Self {
+        let prefix = more("");
+        let (topics, mut lines): (Vec<_>, Vec<_>) = self.message.lines().partition(|line| line.starts_with(&prefix));
+        let of_kind = match serde_json::from_value(self.kind.as_str().into()) {
+            // Its page is about the fields of events, which nobody has written here.
+            Ok(ErrorKind::InvalidEvent) => None,
+            Ok(_) => Some(more(&self.kind)),
+            Err(_) => Some(more("errors")),
+        };
+        lines.extend(topics.last().copied().or(of_kind.as_deref()));
+        Self { message: lines.join("\n"), ..self }
     }
 
     /// Whether the invocation has ended early or its response is lost, so that the same event may succeed.

@@ -47,7 +47,7 @@ async fn main() {
     }
     let result = cli.command.run(&cli.options, &ui).await;
     let code = result.unwrap_or_else(|failure| {
-        ui.error(&failure);
+        ui.error(&failure.with_topic());
         Exit::Failed
     });
     end(code, &ui);

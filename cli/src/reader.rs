@@ -9,7 +9,7 @@ use etcd_backup_backups::{Catalog, OpenBackup, file, run_blocking, select};
 use etcd_backup_core::backup;
 use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupWarning, NoReplay, Request, Selector};
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::{duration, more, sanitize, short_list, with_age};
+use etcd_backup_core::format::{duration, sanitize, short_list, with_age};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::ChosenBackup;
 use etcd_backup_core::shell::{Shell, ShellCommand};
@@ -98,8 +98,7 @@ impl Offers {
     fn failure(&self, error: &BackupError, request: &Request) -> Failure {
         let mut failure = Failure::from(error.error(request));
         if error.is_unreadable() {
-            let (text, again) = (error.text(request), self.try_again(request.shell));
-            failure.message = format!("{text}{again}\n{}", more(error.kind().into()));
+            failure.message += &self.try_again(request.shell);
         }
         failure
     }

@@ -76,7 +76,7 @@ impl Ui {
 
     /// Says where things stand after Ctrl-C.
     pub fn interrupted(&self, text: &str) {
-        self.note(&format!("\nInterrupted. {text}"));
+        self.note(format!("\nInterrupted. {text}").trim_end());
         if self.format == Format::Json {
             self.result(&Failure { kind: "Interrupted".to_owned(), message: text.to_owned() }, "");
         }

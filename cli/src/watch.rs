@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use etcd_backup_core::format::NO_KOPS;
+use etcd_backup_core::format::{NO_KOPS, more};
 use etcd_backup_core::restore::{Action, Event, Stage, Status};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
@@ -20,11 +20,14 @@ const ATTEMPTS_MAX: usize = 4;
 /// An invocation that resumes a restore removes its old problem within this time.
 const PROBLEM_CLEARED_WITHIN: SignedDuration = SignedDuration::from_mins(1);
 
-/// 0 only if the restore or the drill is done, and nothing says that etcd isn't healthy.
+/// 0 only if the restore or the drill is done. After a restore, nothing may say that etcd doesn't work.
 pub fn exit_code(status: &Status) -> Exit {
     let is_drill = status.seconds.is_some();
-    let is_down = !matches!(status.cluster_state.as_deref(), None | Some("in_use" | "unknown"));
-    Exit::Failed.when(status.stage != Stage::Done || status.healthy == Some(false) || is_down && !is_drill)
+    match (status.stage, status.healthy, status.cluster_state.as_deref()) {
+        (Stage::Done, ..) if is_drill => Exit::Success,
+        (Stage::Done, None | Some(true), None | Some("in_use" | "unknown")) => Exit::Success,
+        _ => Exit::Failed,
+    }
 }
 
 /// Sends an event that may be repeated, until there is a response.
@@ -107,8 +110,8 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
         event.action = action;
         event.command(&client.shell())
     };
-    let [drill, status, restore, cancel] =
-        [Action::Drill, Action::Status, Action::Restore, Action::Cancel].map(command);
+    let [drill, status, restore] = [Action::Drill, Action::Status, Action::Restore].map(command);
+    let resume = format!("To resume it within two hours:\n{restore}\n{}", more("lost-cluster"));
     let text = match (watched.action, client.is_local()) {
         (Action::Drill, false) => "The drill continues in AWS, and deletes what it has created.".to_owned(),
         (Action::Drill, true) => {
@@ -124,20 +127,17 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
                 let state = last.cluster_state_text.unwrap_or_default();
                 match last.stage {
                     Stage::Planned => format!("The restore has not begun. {state}"),
-                    Stage::CreatingVolumes => format!(
-                        "The restore is paused. {state} To resume it within two hours:\n{restore}\nTo delete what it \
-                         has created instead:\n{cancel}"
-                    ),
+                    Stage::CreatingVolumes => format!("The restore is paused. {state} {resume}"),
                     Stage::ReplacingControlPlane | Stage::StartingEtcd => format!(
                         "The restore is paused. {state} Until it is done, the API server may be down, and {NO_KOPS}. \
-                         To resume it within two hours:\n{restore}"
+                         {resume}"
                     ),
                     _ => format!("The restore has ended. {state} To see how:\n{status}"),
                 }
             }
             Err(failure) => format!(
-                "It is unknown how far the restore is, and the cluster may be down: {}\nUntil it is done, {NO_KOPS}. To \
-                 resume it within two hours:\n{restore}",
+                "It is unknown how far the restore is, and the cluster may be down: {}\nUntil it is done, {NO_KOPS}. \
+                 {resume}",
                 failure.message
             ),
         },

@@ -133,6 +133,7 @@ def test_a_person_who_has_prepared_nothing_gets_a_lost_cluster_back(aws, cluster
     assert_is_restored(aws, cluster)
     plan, _, progress = shown.partition(QUESTION)
     assert "No stack in eu-west-2" in plan and "Plan r-" in plan
+    assert "--yes" not in plan and "All changes since the backup are lost." in " ".join(plan.split())
     # Of a line that was drawn again and again, only the last version stays.
     lines = [without_control_codes(line.rpartition("\x1b[2K")[2]) for line in progress.split("\r\n")]
     assert "Starting etcd: " in progress
@@ -332,6 +333,7 @@ def test_ctrl_c_says_where_things_stand_and_how_to_go_on(aws, cluster, has_stack
         assert "has not changed anything that the cluster uses" in said
         command = start(aws, f"restore {NAME}", terminal=True)
         command.wait_for(f"To resume this restore, {QUESTION}")
+        assert "--yes" not in command.stdout
         command.type(f"{NAME}\n")
         wait_for_call(aws, "TerminateInstances")
         said = interrupt(command)

@@ -138,9 +138,13 @@ def test_objects_without_a_namespace(aws):
 def test_what_is_not_found_is_an_error_with_the_searched_backups(aws, cluster):
     error = error_of(aws, cluster.name, "-n kube-system")
     assert re.match("ObjectNotFound: .*from 2026-11-22 07:30:.* to 2026-11-23 07:30:", error)
-    backup, earlier, newest = re.findall(r"etcd-backup .*", error)
-    assert backup.startswith("etcd-backup backup ") and "--since 2026-11-21T07:30:" in earlier
-    assert "ConfigMap cluster-settings" in names(paste(aws, newest))
+    [backup] = re.findall(r"^etcd-backup .*", error, re.MULTILINE)
+    assert backup.startswith("etcd-backup backup ") and error.endswith("explain undo-a-deletion")
+    newest = re.search(r"--at \S+", error)[0]
+    assert "ConfigMap cluster-settings" in names(undelete(aws, cluster.name, f"-n kube-system {newest}"))
+    error = error_of(aws, cluster.name, "-n shpo")
+    [earlier] = re.findall(r"^etcd-backup .*", error, re.MULTILINE)
+    assert "no namespace shpo" in error and "--since 2026-11-21T07:30:" in earlier
     for line, name in (("cm deleted -n kube-system", "cm/deleted"), ("deploy web wbe -n shop", "deploy/wbe")):
         assert error_of(aws, cluster.name, line).startswith(f"ObjectNotFound: No {name} was deleted")
     assert re.match("ObjectNotFound: .*\n.*\n.*add --secrets", error_of(aws, cluster.name, "secret/database svc/web"))

@@ -3,7 +3,6 @@
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::BackupId;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, TakenSnapshot};
-use etcd_backup_core::shell::ShellCommand;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 
@@ -22,10 +21,7 @@ pub async fn run(ClusterArgs { cluster }: ClusterArgs, client: &Client<'_>) -> R
     let what = "Waiting until EC2 has completed the snapshots. They continue without this command";
     let completed = until_completed(&response, client);
     client.during(what, completed).await?;
-    let history = ShellCommand::new("etcd-backup history").arg(cluster);
-    let history = client.local_shell().with_place(history);
-    let text = format!("{}\nTo see what was changed or deleted in the last hour:\n{history}", response.text);
-    client.ui.result(&response, &text);
+    client.ui.result(&response, &response.text);
     Ok(Exit::Success)
 }
 
@@ -41,8 +37,8 @@ async fn until_completed(taken: &BackupList<TakenSnapshot>, client: &Client<'_>)
                     Some(backup) if !backup.pending => break,
                     None if Timestamp::now() > shown_by => {
                         let message = format!(
-                            "EC2 could not complete the snapshot {id}. Check the volume's state and its KMS key, and \
-                             try again."
+                            "EC2 could not complete the snapshot {id}. Try again:\n{}",
+                            client.shell().etcd_backup("backup", &taken.cluster)
                         );
                         return Err(Failure::new(ErrorKind::AwsError, message));
                     }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::format::more;
 use etcd_backup_core::shell::Shell;
 use serde_json::{Value, json};
 
@@ -44,8 +45,9 @@ async fn refuse_if_stack_exists(client: &Client<'_>) -> Result<(), Failure> {
     let of_stack = Shell { is_local: false, state: None, ..client.shell() };
     let message = format!(
         "{reason}. With --local, its settings would be replaced by the defaults, and DLM could delete \
-         snapshots. Let the stack make the changes:\n{}",
-        of_stack.converge_and_apply()
+         snapshots. Let the stack make the changes:\n{}\n{}",
+        of_stack.converge_and_apply(),
+        more("settings")
     );
     Err(Failure::new(ErrorKind::InvalidEvent, message))
 }

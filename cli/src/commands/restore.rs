@@ -75,10 +75,10 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     }
 
     if arguments.yes {
-        ui.preview(&offered);
+        ui.preview(&without_command(&offered));
         ui.note(if offered.stage == Stage::Planned { "" } else { "\nThis command resumes it now.\n" });
     } else {
-        ui.describe(&offered);
+        ui.describe(&without_command(&offered));
         let purpose = if offered.stage == Stage::Planned { "To restore" } else { "To resume this restore" };
         ui.confirm(purpose, &offered.cluster).await?;
     }
@@ -86,6 +86,24 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     ui.note("");
     ui.status(&status);
     Ok(watch::exit_code(&status))
+}
+
+/// A plan or a restore without the command that applies it, because this command is about to do that.
+fn without_command(status: &Status) -> Status {
+    let applies = format!("--id {} --yes", status.restore_id);
+    let without = |text: &String| {
+        let mut lines: Vec<String> = Vec::new();
+        for line in text.lines() {
+            if !line.contains(&applies) {
+                lines.push(line.to_owned());
+            } else if let Some(before) = lines.pop().filter(|before| !before.starts_with("To ")) {
+                lines.push(format!("{}.", before.trim_end_matches(':')));
+            }
+        }
+        lines.join("\n")
+    };
+    let next_steps = status.next_steps.iter().map(without).filter(|step| !step.is_empty()).collect();
+    Status { summary: without(&status.summary), next_steps, ..status.clone() }
 }
 
 /// The status of a plan or a restore.

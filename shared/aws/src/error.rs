@@ -65,6 +65,8 @@ pub(crate) fn reason(error: &(dyn Error + 'static)) -> String {
     let advice = if cause.contains("certificate") {
         ". If a proxy opens TLS connections, set SSL_CERT_FILE to the file with its certificate. AWS_CA_BUNDLE isn't \
          read"
+    } else if cause.contains("failed to lookup address") {
+        ". Check the name of the Region, which is part of the address"
     } else {
         ""
     };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use etcd_backup_core::backup::Source;
-use etcd_backup_core::format::{count, sanitize, short_list};
+use etcd_backup_core::format::{count, more, sanitize, short_list};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::object::{Unreadable, missing_fields_note};
@@ -53,18 +53,22 @@ impl Advice<'_> {
     pub fn text(&self, is_on_terminal: bool) -> String {
         let create = is_on_terminal && !self.found.offers.is_empty();
         let create = create.then(|| self.create(self.arguments.which.words()));
+        let special = [self.apply(), self.definitions(), self.volumes(), self.overwritten()];
+        let topic = special.iter().any(|lines| !lines.is_empty()).then(|| vec![more("undo-a-deletion")]);
         let parts = [
             [self.offered(), self.restores(), self.left_to_kubernetes(), self.in_the_way(), self.left_out()].concat(),
             self.begin_earlier(),
             self.other_versions(),
             self.namespace(),
             under("Nothing has been created yet. To create the objects:", create),
-            self.apply(),
-            self.definitions(),
-            self.volumes(),
-            self.overwritten(),
         ];
-        parts.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).join("\n\n")
+        parts
+            .into_iter()
+            .chain(special)
+            .chain(topic)
+            .filter(|lines| !lines.is_empty())
+            .map(|lines| lines.join("\n"))
+            .join("\n\n")
     }
 
     pub fn warnings(&self) -> impl Iterator<Item = String> {
@@ -251,8 +255,8 @@ impl Advice<'_> {
             _ => self.naming(offers),
         };
         under(
-            "If objects were overwritten and not deleted, compare and replace them. Name only those, because they \
-             lose their owners.\nThey also lose what was added since, which the comparison doesn't show:",
+            "To compare and replace objects that were overwritten, name only those. They lose their owners, and all \
+             that was added since:",
             verbs.map(|verb| self.with_labels(objects.clone()).words(verb)),
         )
     }

@@ -1,14 +1,14 @@
 //! The errors of `undelete` if it has nothing to print, or lacks an object that the person has named.
 
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::{list, sanitize};
+use etcd_backup_core::format::{list, more, sanitize};
 use etcd_backup_kubernetes::selection::Asked;
-use etcd_backup_kubernetes::undelete::Reason;
+use etcd_backup_kubernetes::undelete::{Reason, namespace_key};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
 use super::advice::{Advice, under};
-use super::objects::Origin;
+use super::objects::{AtEnd, Origin};
 use crate::error::Failure;
 use crate::span::{covered, late_start};
 
@@ -48,32 +48,36 @@ impl Advice<'_> {
                 format!("No {names} was deleted {}, as far as the backups show.", covered(&deletions.timeline))
             }
         };
-        [vec![first], self.left_to_kubernetes(), self.restores(), self.other_times()].concat()
+        [vec![first], self.left_to_kubernetes(), self.restores(), self.next_step(), vec![more("undo-a-deletion")]]
+            .concat()
     }
 
-    /// The commands that look after the timeline, before it, and into the newest data.
-    fn other_times(&self) -> Vec<String> {
+    /// One command: for a namespace that the data lacks, for a later deletion, or else for an earlier one.
+    fn next_step(&self) -> Vec<String> {
         let (Some(deletions), Some(cluster)) = (self.objects.deletions(), self.cluster) else { return Vec::new() };
-        let (timeline, catalog) = (&deletions.timeline, &cluster.catalog);
-        let again = || self.arguments.command("undelete");
-        let backup = catalog.has_volumes.then(|| cluster.client.shell().etcd_backup("backup", &catalog.cluster));
+        let (timeline, catalog, shell) = (&deletions.timeline, &cluster.catalog, cluster.client.shell());
         // First a day, and then all backups.
         let oldest = catalog.backups.all.last().filter(|_| timeline.until.duration_since(timeline.since) >= DAY);
         let day_before = timeline.from.checked_sub(DAY).unwrap_or(timeline.from);
         let since = oldest.map_or(day_before, |oldest| oldest.at.min(day_before));
-        let as_newest = "To print objects as they are in the newest data, deleted or not";
-        let newest = timeline.newest_at.unwrap_or(timeline.to);
-        let in_newest = if self.selection.is_everything() {
-            vec![format!("{as_newest}, name a namespace or a kind, and add --at {newest}")]
-        } else {
-            under(&format!("{as_newest}:"), [self.with_place(again().option("--at", newest))])
+        let earlier = self.with_place(self.arguments.command("undelete").option("--since", since));
+        let is_unknown = |name: &&String| {
+            let key = namespace_key(name);
+            self.objects.at_end(&key) == Some(AtEnd::Gone) && !deletions.by_key.contains_key(key.as_slice())
         };
-        [
-            Vec::from_iter(late_start(timeline, cluster)),
-            under("If the deletion was later, take a snapshot, and try again:", backup),
-            under("If it was earlier:", [self.with_place(again().option("--since", since))]),
-            in_newest,
-        ]
-        .concat()
+        let step = if let Some(name) = self.selection.namespace.as_ref().filter(is_unknown) {
+            let name = sanitize(name);
+            under(&format!("That data has no namespace {name}. If the name is right, look further back:"), [earlier])
+        } else if catalog.has_volumes && timeline.newest_at <= Some(timeline.to) {
+            let what = format!(
+                "--since looks further back, and --at {} prints objects whether they were deleted or not. For a later \
+                 deletion, take a snapshot, and try again:",
+                timeline.to
+            );
+            under(&what, [shell.etcd_backup("backup", &catalog.cluster)])
+        } else {
+            under("To look further back:", [earlier])
+        };
+        late_start(timeline, cluster).into_iter().chain(step).collect()
     }
 }
