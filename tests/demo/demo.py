@@ -1,22 +1,24 @@
-"""The demo: a cluster loses its etcd and a namespace, and gets both back, on an emulated AWS.
+"""The demo: the three functions back up a cluster, notice its loss and restore it. Then the command does its part.
 
 The command and the functions are real, and call AWS over HTTP. Only AWS, the control-plane nodes and the time are
 emulated.
 """
 
+import json
 import os
 import re
 import sys
-from datetime import timedelta
 
+from harness.aws import SCHEDULED_EVENT
 from harness.command import without_control_codes
+from harness.history import step
 from scene import CLUSTER, COLUMNS, DAY, STORE, Scene, wrapped
 
 ENVIRONMENT = {"KOPS_STATE_STORE": STORE}
 
 
 def tell(text: str) -> None:
-    show(f"\x1b[1;7m== {text}\x1b[0m")
+    show(f"\n\x1b[1;7m== {text}\x1b[0m")
 
 
 def screen_after(aws: Scene, line: str, typed: str = "", **options: int) -> str:
@@ -35,36 +37,50 @@ def show(screen: str) -> None:
     )
 
 
-def main(aws: Scene) -> None:
-    aws.begin(days_before_deletion=1)
-    tell("A kops cluster on an emulated AWS has lost its etcd. Nothing is deployed.")
-    aws.kops.lose_volumes()
-    show(screen_after(aws, f"restore {CLUSTER}", typed=f"{CLUSTER}\n"))
+def up_to_done(screen: str) -> str:
+    """The screen of a restore, without the volumes and the next steps at its end."""
+    lines = screen.split("\n")
+    [done] = [number for number, line in enumerate(lines) if " is done." in without_control_codes(line)]
+    return "\n".join(lines[: lines.index("", done)])
 
-    tell("The team deploys the stack. It takes snapshots, and checks them every day.")
-    aws.deploy_stack()
-    aws.pass_time(timedelta(hours=2))
-    show(screen_after(aws, "audit").replace("\n\n", "\n"))
 
-    tell("A new rule of the organization forbids new volumes. The stack alerts:")
-    aws.alerts()
-    aws.forbid_volumes()
+def show_functions(aws: Scene) -> None:
+    aws.begin(days_before_deletion=3, control_plane_nodes=3)
+    tell("A kops cluster with three control-plane nodes runs on an emulated AWS.")
+    tell("1. The team deploys the stack. The function converge creates the policy:")
+    show(aws.deploy_stack())
+
     aws.pass_time(DAY)
-    show(wrapped(aws.alerts().replace("\n\n", "\n")))
-    aws.allow_volumes()
+    aws.alerts()
+    tell("2. A day later, all etcd volumes are deleted. The function audit alerts:")
+    aws.kops.lose_volumes()
+    aws.invoke("audit", SCHEDULED_EVENT)
+    show(wrapped(aws.alerts()))
 
-    tell("Somebody deletes the namespace blog. The team runs `etcd-backup backup`.")
+    event = {"cluster": CLUSTER}
+    tell(f"3. The function restore gets the event {json.dumps(event)}:")
+    show(wrapped(aws.restore(event)["summary"]))
+
+
+def show_command(aws: Scene) -> None:
+    aws.begin(days_before_deletion=0)
+    tell("4. The command needs no stack. In another account, a namespace is deleted.")
     aws.delete_namespace()
     screen_after(aws, f"backup {CLUSTER}")
     show(screen_after(aws, f"history {CLUSTER} -n blog"))
+    tell("5. undelete prints its objects, for `kubectl create -f blog.yaml`:")
     with open(os.devnull, "w") as file:
         show(screen_after(aws, f"undelete {CLUSTER} -n blog", stdout=file.fileno()).replace("\n", " > blog.yaml\n", 1))
-    tell("`kubectl create -f blog.yaml` brings them back. Try it: `make playground`.")
+    tell("6. Or restore takes the whole cluster back to the second before:")
+    before = step("delete the namespace blog")[0]
+    show(up_to_done(screen_after(aws, f"restore {CLUSTER} --at {before:%T}", typed=f"{CLUSTER}\n")))
+    tell("Try it yourself: `make playground`.")
 
 
 if __name__ == "__main__":
     scene = Scene()
     try:
-        main(scene)
+        show_functions(scene)
+        show_command(scene)
     finally:
         scene.reset()

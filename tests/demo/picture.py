@@ -3,8 +3,7 @@
 import re
 from html import escape
 
-from demo import screen_after
-from harness.command import without_control_codes
+from demo import screen_after, up_to_done
 from harness.lambda_runtime import ROOT
 from scene import CLUSTER, COLUMNS, Scene
 
@@ -51,9 +50,8 @@ def draw(lines: list[str]) -> str:
 def main(aws: Scene) -> None:
     aws.begin(days_before_deletion=1, control_plane_nodes=3)
     aws.kops.lose_volumes()
-    lines = screen_after(aws, f"restore {CLUSTER}", typed=f"{CLUSTER}\n").split("\n")
-    [done] = [number for number, line in enumerate(lines) if " is done." in without_control_codes(line)]
-    (ROOT / "docs/restore.svg").write_text(draw(lines[: lines.index("", done)]))
+    screen = up_to_done(screen_after(aws, f"restore {CLUSTER}", typed=f"{CLUSTER}\n"))
+    (ROOT / "docs/restore.svg").write_text(draw(screen.split("\n")))
 
 
 if __name__ == "__main__":

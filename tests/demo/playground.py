@@ -20,6 +20,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import boto3
+
 from harness.history import step
 from harness.lambda_runtime import Process, binary
 from scene import CLUSTER, EARLIER, STORE, Scene, wrapped
@@ -27,7 +29,7 @@ from scene import CLUSTER, EARLIER, STORE, Scene, wrapped
 WELCOME = f"""\
 This shell has an emulated AWS account with the kops cluster {CLUSTER}
 and three days of backups. Nothing is deployed. The command etcd-backup is real,
-and can't reach the real AWS. Practise docs/runbooks/lost-cluster.md, or try these:
+and can't reach the real AWS. Begin with `etcd-backup explain`, or with these:
 
   lose-volumes      deletes all etcd volumes. Then restore the cluster
   delete-namespace  deletes the namespace blog, and says what to do next
@@ -39,6 +41,7 @@ and can't reach the real AWS. Practise docs/runbooks/lost-cluster.md, or try the
 # The output of etcd-backup suggests these programs. The real ones must not run here.
 ABSENT = ("aws", "kubectl", "kops", "terraform")
 OF_THE_TERMINAL = ("TERM", "LANG", "LC_ALL", "NO_COLOR")
+REGIONS = boto3.Session().get_available_regions("ec2")
 # How much faster the time passes while a person watches a command.
 SPEED = 15
 
@@ -139,6 +142,10 @@ class CommandInShell(Process):
         self._process = client
         passed_on = {name: client.variables.get(name) for name in (*OF_THE_TERMINAL, "KOPS_STATE_STORE", "AWS_REGION")}
         variables = {**passed_on, "HOME": str(aws.home), "AWS_EC2_METADATA_DISABLED": "true"}
+        # As in reality, the address of a Region that doesn't exist isn't found.
+        named = re.search(r" --region[ =](\S+)", " ".join(client.line))
+        if (named[1] if named else passed_on["AWS_REGION"]) not in (None, "", *REGIONS):
+            variables["AWS_ENDPOINT_URL"] = "http://aws.invalid"
         self._start([str(binary(self.name)), *client.line[1:]], variables, None, None, None)
 
     def _spawn(self, line: list[Any], environment: dict[str, str], **_streams: Any) -> Client:

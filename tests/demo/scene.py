@@ -1,6 +1,7 @@
 """The emulated account of the demo and the playground: a cluster, and what can happen to it."""
 
 import json
+import re
 import textwrap
 from datetime import timedelta
 from typing import Any
@@ -24,7 +25,9 @@ def wrapped(text: str) -> str:
     return "\n".join(
         f"    {line}"
         if line.startswith(("etcd-backup ", "aws ", "kops "))
-        else textwrap.fill(line, COLUMNS, break_on_hyphens=False)
+        else textwrap.fill(
+            line, COLUMNS, break_on_hyphens=False, subsequent_indent=" " * len(re.match("(.*  )?", line)[0])
+        )
         for line in text.splitlines()
     )
 
@@ -64,10 +67,11 @@ class Scene(Aws):
                 if step == DAY:
                     self.invoke("audit", {})
 
-    def deploy_stack(self) -> None:
+    def deploy_stack(self) -> str:
+        """Returns what converge says."""
         self.has_stack = True
         self.settings |= {"STATE_STORE": STORE, "DRILL_INTERVAL_DAYS": "7"}
-        self.invoke("converge", {})
+        return self.invoke("converge", {})["text"]
 
     def forbid_volumes(self) -> None:
         message = "Denied by a service control policy."

@@ -20,18 +20,19 @@ def run(script: str, typed: str = "", **variables: str) -> str:
     return done.stdout
 
 
-def test_the_demo_tells_its_story_in_80_lines():
+def test_the_demo_tells_its_story():
     story = run("demo.py")
-    assert len(story.splitlines()) <= 80, story
-    assert all(re.match("    (etcd-backup|terraform) ", line) for line in story.splitlines() if len(line) > 80), story
+    assert len(story.splitlines()) <= 120, story
+    assert all(re.match(" +etcd-backup ", line) for line in story.splitlines() if len(line) > 80), story
     parts = [
-        "No stack",
-        "is done",
-        "OK: no findings",
-        "CRITICAL: not restorable",
-        "can't be restored",
+        "create dlm-policy",
+        "Volumes  9,",
+        "CRITICAL.*volume_missing",
+        "is done.*healthy.*main/a.*main/b.*main/c",
         "deleted +Namespace blog",
         "2 ConfigMaps .fresh",
+        "No stack",
+        "is done",
     ]
     assert re.search(".*".join(parts), story, re.DOTALL), story
     assert "Warning:" not in story
@@ -45,10 +46,13 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
         lose-volumes
         etcd-backup restore k8s.mycompany.tld --yes | grep 'is done'
         kubectl get nodes || echo "kubectl: $?"
+        etcd-backup list --region eu-wset-2 || true
         etcd-backup get no.such.cluster || echo "etcd-backup has failed"
     """
     printed = run("playground.py", typed, AWS_PROFILE="production", AWS_SECRET_ACCESS_KEY="real", KUBECONFIG="real")
-    assert re.search("is done.*has no kubectl.*kubectl: 1.*etcd-backup has failed", printed, re.DOTALL), printed
+    assert re.search(
+        "is done.*has no kubectl.*kubectl: 1.*name of the Region.*etcd-backup has failed", printed, re.DOTALL
+    ), printed
 
 
 @pytest.mark.slow
