@@ -4,10 +4,11 @@ use etcd_backup_aws::dlm::{ENABLED, Policy, StateChange};
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::format::more;
 use etcd_backup_core::settings::Settings;
 use jiff::tz::TimeZone;
 
-use crate::response::{Outcome, Response, how_to_adopt};
+use crate::response::{Outcome, Response};
 use crate::{Actual, Situation};
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.
@@ -29,7 +30,7 @@ pub fn alert(
     // This runs every hour, but one alert a day is enough.
     let is_hour_of_alert = TimeZone::UTC.to_datetime(invocation.now).hour() == settings.daily.start_time.hour();
     if situation == Situation::NeedsConsent && !takes_snapshots && is_hour_of_alert {
-        return Some(nothing_takes_snapshots(invocation, settings, response));
+        return Some(nothing_takes_snapshots(invocation, response));
     }
     // DLM's event may arrive after the policy was enabled again.
     let report = StateChange::of(&invocation.event)
@@ -51,13 +52,14 @@ pub fn alert(
 }
 
 fn dlm_has_stopped(invocation: &Invocation, policy: &Policy, text: String) -> Alert {
-    let find_cause = "Find out whether the cause still exists. It may be a service control policy, a permissions \
-                      boundary, a KMS key or a quota for snapshots.";
     let get = invocation.shell.aws("dlm get-lifecycle-policy").option("--policy-id", &policy.id);
     Alert {
         subject: invocation.subject("CRITICAL: DLM stopped taking etcd snapshots"),
         text,
-        next_steps: vec![find_cause.to_owned(), format!("Check the policy's state:\n{get}")],
+        next_steps: vec![format!(
+            "converge has enabled the policy again. After DLM's next run, check that it still is:\n{get}\n{}",
+            more("policy_missing")
+        )],
     }
 }
 
@@ -66,23 +68,24 @@ fn tag_stops_dlm(invocation: &Invocation, response: &Response) -> Alert {
     Alert {
         subject: invocation.subject("CRITICAL: a volume's tag stops etcd snapshots"),
         text: response.text.clone(),
-        next_steps: vec!["Do what the warning says. converge enables the DLM policy again by itself.".to_owned()],
+        next_steps: vec![format!(
+            "Do what the warning says. converge enables the DLM policy again by itself.\n{}",
+            more("volume_tag_wrong")
+        )],
     }
 }
 
 fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
-    let next_step = "If you have just deployed the stack or changed its parameters, there is nothing to do. Otherwise \
-                     somebody changed these settings by hand, or another stack of etcd-backup in this account and \
-                     Region has other parameters. To keep such a change, set it in the stack's parameters.";
+    let next_step = "converge has set the values from the stack's parameters. To keep other values, set them there.";
     Alert {
         subject: invocation.subject("WARNING: etcd backup settings were changed"),
         text,
-        next_steps: vec![next_step.to_owned()],
+        next_steps: vec![format!("{next_step}\n{}", more("settings"))],
     }
 }
 
 /// A role or policy with our names belongs to something else, so converge must not change it.
-fn nothing_takes_snapshots(invocation: &Invocation, settings: &Settings, response: &Response) -> Alert {
+fn nothing_takes_snapshots(invocation: &Invocation, response: &Response) -> Alert {
     Alert {
         subject: invocation.subject("CRITICAL: nothing takes etcd snapshots"),
         text: format!(
@@ -90,12 +93,6 @@ fn nothing_takes_snapshots(invocation: &Invocation, settings: &Settings, respons
              existed before.\n\n{}",
             response.text
         ),
-        next_steps: vec![
-            how_to_adopt(&invocation.shell),
-            format!(
-                "Or, if the role {} is needed for something else, set the stack's parameter RoleName to a new name.",
-                settings.role_name
-            ),
-        ],
+        next_steps: vec!["Decide as described above. Until then, this alert comes once a day.".to_owned()],
     }
 }

@@ -3,7 +3,7 @@
 use aws_sdk_dlm::types::Schedule;
 use etcd_backup_aws::dlm::{Policy, pairs};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
-use etcd_backup_core::format::{count, sanitize};
+use etcd_backup_core::format::{count, more, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::shell::Shell;
 use serde::Serialize;
@@ -81,6 +81,7 @@ impl Response {
             if actual.role.is_some() && actual.dlm_policies.is_empty() {
                 text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
             }
+            text += &format!("\n{}", more("migrate-from-terraform"));
         }
         let needs_decision =
             outcome == Outcome::Drifted && (situation == Situation::NeedsConsent || !actual.other_policies.is_empty());
@@ -127,7 +128,7 @@ fn locks_will_begin(mode: LockMode) -> String {
 }
 
 /// How to allow the changes of resources that existed before.
-pub fn how_to_adopt(shell: &Shell) -> String {
+fn how_to_adopt(shell: &Shell) -> String {
     format!(
         "If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it \
          corrects these resources every hour, and only DLM can use the role:\n{}",

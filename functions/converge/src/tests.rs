@@ -389,6 +389,7 @@ fn without_consent_the_plan_says_how_to_continue() {
 
     Nothing has been changed, because some resources existed before converge. If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it corrects these resources every hour, and only DLM can use the role:
     etcd-backup converge --yes --region eu-west-2
+    More: etcd-backup explain migrate-from-terraform
     "#);
     insta::assert_snapshot!(plan(|actual| {
         actual.dlm_policies.clear();
