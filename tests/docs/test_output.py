@@ -14,7 +14,7 @@ import pytest
 from harness.aws import SCHEDULED_EVENT
 from harness.command import QUESTION, without_control_codes
 from harness.etcd import Member, free_port
-from harness.history import shop
+from harness.history import image, shop
 from harness.images import node, put_on, replaced_image, sound_image, with_objects
 from harness.invariants import assert_runs_on
 from harness.lambda_runtime import ROOT
@@ -54,10 +54,6 @@ def restore(page, name, values=None):
     plan, progress, rest = re.fullmatch(rf"(.*{QUESTION}.*?){NAME}\n+((?:✓[^\n]*\n)+)(.*)", screen, re.DOTALL).groups()
     assert "etcd is healthy" in " ".join(rest.split()), screen
     return plan, progress, rest
-
-
-def first_lines(text, count):
-    return "\n".join(text.strip().split("\n")[:count]) + "\n…"
 
 
 def wrapped(text):
@@ -122,7 +118,7 @@ def test_roll_back(aws, restore_rules):
     aws.advance(minutes=10)
     aws.take_usual_time()
     with Page(aws, "docs/runbooks/roll-back.md") as page:
-        assert first in page.show("status", first_lines(page.screen("status"), 4))
+        assert first in page.show("status", page.screen("status").partition("\n\n")[0] + "\n…")
         plan, progress, _ = restore(page, "plan", {FIRST_RESTORE: first})
         page.show("plan", plan)
         page.show("progress", progress)
@@ -131,13 +127,17 @@ def test_roll_back(aws, restore_rules):
 
 
 def test_undo_a_deletion(aws, tmp_path):
-    shop(aws, with_later=False)
+    aws.clock.move_to(datetime(2026, 12, 25, 20, 30))
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    put_on(aws, cluster, {"main/a": image("earlier")})
+    environment = {"KOPS_STATE_STORE": cluster.write_control_files("my-kops-state")}
+    shop(aws, cluster, with_later=False)
     # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
     aws.after_each_call.append(lambda _: [setattr(one, "live_until", None) for one in aws.ec2.snapshots.values()])
     with Page(aws, "docs/runbooks/undo-a-deletion.md") as page, open(tmp_path / "blog.yaml", "w+") as file:
         run_bash(aws, *blocks(page.path, "1. Take a backup now"))
-        history = page.run("history")
-        page.run("undelete", stdout=file.fileno())
+        history = page.run("history", environment=environment)
+        page.run("undelete", stdout=file.fileno(), environment=environment)
         assert "name: fresh" in (tmp_path / "blog.yaml").read_text()
     [take_back] = blocks(page.path, "Take the whole cluster back in time")
     assert re.search("'(.*)'", take_back)[1] + "  deleted  Namespace blog" in history
@@ -336,14 +336,14 @@ def test_settings(aws):
 
 def test_commands(aws):
     def help_of(*command):
-        screen = aws.command(*command, "--help", terminal=True, columns=COLUMNS).stdout
+        screen = aws.command(*command, "-h", terminal=True, columns=80).stdout
         return without_control_codes(screen)
 
     with Page(aws, "docs/reference/commands.md") as page:
         commands = re.findall(r"^  ([a-z]+)  ", page.show("etcd-backup", help_of()), re.MULTILINE)
         for command in {*commands} - {"help"}:
-            text = re.sub(r"Options of all commands:\n(( .*)?\n)*", "", help_of(command))
-            assert f"  etcd-backup {command}" in page.show(command, text).partition("Example")[2]
+            text = re.sub(r"  -[hV], .*\n|Options of all commands:\n(( .*)?\n)*", "", help_of(command))
+            assert f"  etcd-backup {command}" in page.show(command, text.replace("Options:\n\n", "")).partition("Example")[2]
 
 
 def test_events(aws):
