@@ -315,6 +315,19 @@ def test_look_into_backups(aws, monkeypatch):
         assert "web" in page.run("file")
 
 
+def test_costs(aws):
+    aws.settings["HOURLY_RETAIN_COUNT"] = "0"
+    cluster = deploy(aws)
+    aws.advance(days=14)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(days=15)
+    cluster.back_up_by_kops(STORE, etcd=ETCD)
+    before = len(aws.ec2.snapshots)
+    with Page(aws, "docs/guides/costs.md") as page:
+        page.run("prune", typed=f"{NAME}\n", environment={"KOPS_STATE_STORE": STORE})
+    assert before - len(aws.ec2.snapshots) == 3 * 14
+
+
 def test_migrate_from_terraform(aws):
     """deployment/test_terraform.py does this with the real Terraform."""
     policy = aws.invoke("converge", {}, settings={"RETAIN_COUNT": "7", "HOURLY_RETAIN_COUNT": "0"})["policy_id"]
@@ -343,7 +356,10 @@ def test_commands(aws):
         commands = re.findall(r"^  ([a-z]+)  ", page.show("etcd-backup", help_of()), re.MULTILINE)
         for command in {*commands} - {"help"}:
             text = re.sub(r"  -[hV], .*\n|Options of all commands:\n(( .*)?\n)*", "", help_of(command))
-            assert f"  etcd-backup {command}" in page.show(command, text.replace("Options:\n\n", "")).partition("Example")[2]
+            assert (
+                f"  etcd-backup {command}"
+                in page.show(command, text.replace("Options:\n\n", "")).partition("Example")[2]
+            )
 
 
 def test_events(aws):
