@@ -50,7 +50,8 @@ class Scene(Aws):
             self.boto("s3").put_object(
                 **file, Body=json.dumps({"memberCount": control_plane_nodes, "etcdVersion": ETCD})
             )
-        self.kops.write_spec(STORE, etcd=ETCD)
+        subnets = [{"name": zone, "zone": self.region + zone} for zone in "abc"[:control_plane_nodes]]
+        self.kops.write_spec(STORE, etcd=ETCD, more={"subnets": subnets})
         self.pass_time(days_of_backups * DAY + timedelta(minutes=15))
         self.advance(minutes=12)
 

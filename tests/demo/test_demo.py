@@ -47,11 +47,14 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
         etcd-backup restore k8s.mycompany.tld --yes | grep 'is done'
         kubectl get nodes || echo "kubectl: $?"
         etcd-backup list --region eu-wset-2 || true
+        etcd-backup restore k8s.mycompany.tld --region eu-west-1 || true
         etcd-backup get no.such.cluster || echo "etcd-backup has failed"
     """
     printed = run("playground.py", typed, AWS_PROFILE="production", AWS_SECRET_ACCESS_KEY="real", KUBECONFIG="real")
     assert re.search(
-        "is done.*has no kubectl.*kubectl: 1.*name of the Region.*etcd-backup has failed", printed, re.DOTALL
+        "is done.*has no kubectl.*kubectl: 1.*name of the Region.*is in eu-west-2.*etcd-backup has failed",
+        printed,
+        re.DOTALL,
     ), printed
 
 

@@ -149,6 +149,8 @@ def _select(aws: "EmulatedAws", call: Call, kind: str, items: list[Item]) -> Ite
     EC2 cuts pages first and filters afterwards, so a page may be empty although more pages follow. It accepts
     MaxResults 1000, and the filters `tag:…` and `tag-key` (volume_controls_contract.json).
     """
+    if call.region != aws.region:
+        items = []
     id_name = kind[:-1] + "Id"
     parameters = call.parameters
     next_token = None

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def describe_groups(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     """Lists autoscaling groups. moto's own version is slow, and ignores unknown filters."""
     parameters = call.parameters
-    groups = [_group_item(group) for group in aws.autoscaling.autoscaling_groups.values()]
+    groups = [_group_item(group) for group in aws.autoscaling.autoscaling_groups.values() if call.region == aws.region]
     if names := parameters.get("AutoScalingGroupNames"):
         groups = [group for group in groups if group["AutoScalingGroupName"] in names]
     for requested in parameters.get("Filters", []):
