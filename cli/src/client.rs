@@ -10,6 +10,7 @@ use etcd_backup_aws::function::{Caller, Invocation};
 use etcd_backup_aws::lambda::{self, Outcome};
 use etcd_backup_aws::{Aws, profile, sts};
 use etcd_backup_core::error::{Cause, ErrorKind};
+use etcd_backup_core::format::more;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
@@ -189,7 +190,8 @@ impl<'a> Client<'a> {
             Err(error) if BAD_CREDENTIALS.iter().any(|code| error.is(code)) => Err(error.into()),
             Err(error) => {
                 let is_offline = error.cause == Some(Cause::NoConnection);
-                let message = if is_offline { error.to_string() } else { format!("{error}\n{ADD_LOCAL}") };
+                let message =
+                    if is_offline { format!("{error}\n{}", more("AwsError")) } else { format!("{error}\n{ADD_LOCAL}") };
                 let mut failure = Failure::new(ErrorKind::AwsError, message);
                 if error.is_transient {
                     failure.kind = NO_RESPONSE.to_owned();

@@ -70,8 +70,9 @@ def test_history_takes_labels_and_refuses_a_mistyped_kind(aws):
     assert done.returncode == 1 and "the kind Deploymnet" in done.stderr, done
     assert "Widget shop/red" in aws.command("history", name, "widgets").stdout  # its definition was deleted
     assert "Deployment shop/web" in aws.command("history", name, "all", "-l", "!canary").stdout
-    done = aws.command("history", name, "all", "-l", "canary")
-    assert done.returncode == 0 and not done.stdout, done
+    done = aws.command("history", name, "all", "-l", "canary", "-n", "shop")
+    assert done.returncode == 0 and not done.stdout and "no namespace" not in done.stderr, done
+    assert "no namespace shpo" in aws.command("history", name, "-n", "shpo").stderr
 
 
 @pytest.mark.parametrize(

@@ -286,7 +286,7 @@ def test_snapshots_that_no_plan_takes_by_itself_are_named_with_their_commands(aw
     assert listed.partition("\n")[2] in error.value.message
     for text in (listed, error.value.message):
         assert left in text and snapshots["main/a"] in text
-        assert not re.search(f"{snapshots['events/a']}|other Regions|none yet", text)
+        assert not re.search(f"{snapshots['events/a']}|other Regions|No backup of", text)
     if left == "archived":
         run_commands(aws, listed)
     assert invoke_offered(aws, listed)["backup"]["id"] == snapshots["main/a"]

@@ -1,14 +1,15 @@
 //! `etcd-backup history`
 
 use clap::Args;
-use etcd_backup_backups::timeline::{Step, Timeline};
-use etcd_backup_core::format::{to_the_second, with_age};
+use etcd_backup_backups::timeline::{LastState, Step, Timeline};
+use etcd_backup_core::format::{sanitize, to_the_second, with_age};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_kubernetes::compare::{Change, Filter, Verb};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::selection::Survey;
 use etcd_backup_kubernetes::stamps::Stamps;
+use etcd_backup_kubernetes::undelete::namespace_key;
 use etcd_data::ReadError;
 use jiff::{SignedDuration, Timestamp};
 
@@ -44,7 +45,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
 
     let mut changes = Vec::new();
     let mut survey = Survey::new(&filter.selection);
-    let (timeline, _) = span
+    let (timeline, last) = span
         .walk(&mut cluster, |step| {
             changes.extend(changes_in(&step, name, &filter, details)?);
             step.survey(&mut survey)
@@ -62,7 +63,12 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
     let is_empty = changes.is_empty();
     details.print(changes.into_iter().map(Ok), Some(Covered { from, to, width }), &filter, ui)?;
     if is_empty && from < to {
-        details.say_no_changes(ui);
+        match &filter.selection.namespace {
+            Some(name) if !has_namespace(last, name)? => {
+                ui.note(&format!("No changes. That data has no namespace {}.", sanitize(name)));
+            }
+            _ => details.say_no_changes(ui),
+        }
     } else if is_empty {
         ui.note("The changes in this time are unknown, because there aren't backups from both before and after it.");
     }
@@ -74,6 +80,12 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
         offer_backup(end, &cluster);
     }
     Ok(Exit::Success)
+}
+
+fn has_namespace(state: LastState, name: &str) -> Result<bool, ReadError> {
+    let wanted = namespace_key(name);
+    let is_wanted = |key: &[u8]| key == wanted;
+    Ok(!state.database(&is_wanted)?.live(&is_wanted)?.is_empty())
 }
 
 /// The changes of a step that are worth showing.

@@ -61,20 +61,23 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let set_aside = SetAside::find(&catalog.snapshots).text(&plan.request(context.shell));
     let unchecked =
         catalog.state_store.unchecked().iter().map(|one| one.text(context.settings.is_local())).collect_vec();
-    let unchecked_after = |gap: char| unchecked.iter().map(|text| format!("{gap}{text}")).join("");
+    let gaps = |gap: char| {
+        let unchecked = unchecked.iter().map(|text| format!("{gap}{text}")).join("");
+        unchecked + &locks_note + &state_store_note(catalog.state_store.failure.as_ref())
+    };
     let text = match set_aside {
+        None if backups.all.is_empty() => format!("No backup of {cluster} was found.{}", gaps('\n')),
         Some(text) if backups.all.is_empty() => {
-            format!("{cluster} only has backups that a plan doesn't take by itself.{}\n{text}", unchecked_after(' '))
+            format!("{cluster} only has backups that a plan doesn't take by itself.{}\n{text}", gaps(' '))
         }
         text => format!(
             "The backups of {cluster}, newest first:\n{}\n{}\nTo see what a restore would do:\n{}{}",
             lines(backups, &locks, event.all),
-            unchecked_after('\n'),
+            gaps('\n'),
             plan.command(context.shell),
             text.map(|text| format!("\n{text}")).unwrap_or_default()
         ),
-    } + &locks_note
-        + &state_store_note(catalog.state_store.failure.as_ref());
+    };
     let newest = backups.all.iter().take(LISTED_MAX);
     Ok(BackupList {
         action: Action::List,
@@ -113,9 +116,6 @@ fn locked_until(backup: &Backup, locks: &Locks) -> Option<Timestamp> {
 /// The table, and how to see what it leaves out. Only the reason why a backup is bad can be longer than 80 columns.
 fn lines(backups: &Backups, locks: &Locks, all: bool) -> String {
     let runs = taken_together(backups);
-    if runs.is_empty() {
-        return "\n  none yet".to_owned();
-    }
     let row = |time: &str, kind: &str, id: &str, note: &str| {
         format!("\n  {time:16}  {kind:4}  {id:27}  {note}").trim_end().to_owned()
     };
