@@ -109,8 +109,12 @@ def test_the_question_comes_after_the_same_text_as_that_of_a_dry_run(aws):
     shown = words(run(aws, f"restore {NAME} --dry-run", terminal=True).stdout).partition("Plan ")[2]
     for advice in ["All changes since the backup are lost", "first take a backup", "Pause kops and Terraform"]:
         assert advice in shown
+    # The question takes the place of the command that applies the plan.
+    shown, applies = shown.split(": etcd-backup restore ")
+    assert "--yes" in applies
     for options in ["", "-o json"]:
-        assert shown in words(run(aws, f"restore {NAME} {options}", 1, typed="no\n").stdout).partition(QUESTION)[0]
+        asked = words(run(aws, f"restore {NAME} {options}", 1, typed="no\n").stdout)
+        assert f"{shown}. To restore, {QUESTION}" in asked
 
 
 @pytest.mark.slow_cases
@@ -147,8 +151,10 @@ def test_a_time_without_a_date_that_looks_like_local_time_is_refused(aws, line, 
 
 
 def test_the_help_of_each_command_has_an_example(aws):
-    names = re.findall(r"^  ([a-z]+) ", run(aws, "--help").stdout.partition("Commands:")[2], re.MULTILINE)
-    helps = {name: run(aws, f"{name} --help").stdout for name in names if name != "help"}
+    overview = run(aws, "").stdout
+    assert overview == run(aws, "--help").stdout
+    helps = {name: run(aws, f"{name} --help").stdout for name in re.findall(r"^  ([a-z]+)  ", overview, re.MULTILINE)}
+    assert not [line for text in (overview, *helps.values()) for line in text.splitlines() if len(line) > 80]
     for name, text in helps.items():
-        assert re.search(f"Examples?:\n  etcd-backup {name} ", text), text
+        assert re.search(f"Examples?:\n  etcd-backup {name}\\b", text), text
     assert "terminates all control-plane nodes" in words(helps["restore"])

@@ -208,16 +208,6 @@ def test_wrong_usage_ends_with_2(aws):
     assert not aws.calls
 
 
-def test_the_help_has_each_command_with_an_example_in_80_columns(aws):
-    overview = run(aws, "").stdout
-    assert overview == run(aws, "--help").stdout
-    commands = re.findall(r"^  ([a-z]+)  ", overview, re.MULTILINE)
-    assert {"converge", "prune", "restore", "undelete", "completions"} <= {*commands}
-    helps = {name: run(aws, f"{name} --help").stdout for name in commands}
-    assert not [name for name, text in helps.items() if f"\n  etcd-backup {name}" not in text.partition("Example")[2]]
-    assert not [line for text in (overview, *helps.values()) for line in text.splitlines() if len(line) > 80]
-
-
 def test_completions_are_a_valid_script(aws, shell):
     script = run(aws, f"completions {shell}", environment={"AWS_REGION": None}).stdout
     assert "--dry-run" in script
