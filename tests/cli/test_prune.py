@@ -187,6 +187,12 @@ def test_the_last_backups_of_a_deleted_cluster_need_the_option(aws, cluster):
     assert not aws.ec2.snapshots and not permissions.denied
 
 
+def test_a_cluster_in_another_region_does_not_count_as_deleted(aws, cluster):
+    cluster.write_spec(STORE, more={"subnets": [{"name": "a", "zone": f"{aws.region}a"}]})
+    _, message = refusal(aws, "--region", "eu-west-1")
+    assert "--deleted" not in message and invoke_offered(aws, message)["keep"]
+
+
 def test_an_age_needs_a_unit_and_is_not_negative(aws):
     for age in ("14", "-1d", "1d ago", "1mo"):
         assert aws.command("prune", NAME, f"--older-than={age}").returncode == 2

@@ -195,38 +195,50 @@ async fn has_unfinished_restore(cluster: &ClusterName, client: &Client<'_>) -> R
 
 fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client: &Client<'_>) -> Failure {
     let (cluster, shell) = (&arguments.of.cluster, &client.local_shell());
-    let (kind, why) = match refusal {
-        Refusal::NotInUse => (
+    let elsewhere = match state {
+        ClusterState::Deleted(deletion) => deletion.other_region(),
+        _ => None,
+    };
+    let (kind, why) = match (refusal, elsewhere) {
+        (Refusal::Deleted, Some(region)) => {
+            let there = Shell { region: region.to_string(), ..shell.clone() };
+            (
+                ErrorKind::ClusterNotFound,
+                format!("it is in {region}. Try again there:\n{}", arguments.command(false, &there)),
+            )
+        }
+        (Refusal::NotInUse, _) => (
             ErrorKind::InvalidEvent,
             format!("its backups may be needed. {} To see what to do:\n{}", state.text(), shell.audit(Some(cluster))),
         ),
-        Refusal::Deleted => (
+        (Refusal::Deleted, _) => (
             ErrorKind::InvalidEvent,
             format!(
-                "it was deleted, and these are its last backups. If you never want it back, add --deleted:\n{}",
+                "only its last backups are left in {}. If you never want it back, add --deleted:\n{}",
+                shell.region,
                 arguments.command(true, shell)
             ),
         ),
-        Refusal::NotDeleted => (
+        (Refusal::NotDeleted, _) => (
             ErrorKind::InvalidEvent,
             format!(
                 "--deleted is only for a cluster of which no etcd volume and no autoscaling group is left. {}",
                 state.text()
             ),
         ),
-        Refusal::RestoreUnfinished => (
+        (Refusal::RestoreUnfinished, _) => (
             ErrorKind::RestoreInProgress,
             format!("a restore is unfinished. To see how far it is:\n{}", shell.etcd_backup("status", cluster)),
         ),
-        Refusal::VolumeWaits(volume) => (
+        (Refusal::VolumeWaits(volume), _) => (
             ErrorKind::RestoreInProgress,
             format!(
                 "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran:\n{}",
                 shell.etcd_backup("status", cluster)
             ),
         ),
-        Refusal::NoGoodBackup => (ErrorKind::NoBackup, "it has no good backup.".to_owned()),
-        Refusal::BackupTooOld(at) => (
+        (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".to_owned()),
+        (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,
             format!(
                 "its newest good backup has the data of {}, and newer things would go. First take a backup:\n{}",
