@@ -9,6 +9,27 @@
 //!
 //! Damaged input can't cause a panic, and takes neither much memory nor much time. Data in an unknown format is
 //! [`ReadError::Unsupported`], never [`ReadError::Damaged`]. Errors never have keys or values.
+//!
+//! # Example
+//!
+//! Write a database, open it, and list its Pods. A file from `etcdctl snapshot save` is opened in the same way, and
+//! [`volume::copy_database`] gets one out of a disk image.
+//!
+//! ```
+//! use etcd_data::database::{Database, write_database};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut file = tempfile::tempfile()?;
+//! // Without a source, it has no keys.
+//! write_database(None, &|_| true, 1000, &mut file)?;
+//!
+//! let database = Database::open(file)?;
+//! assert_eq!(database.summary()?.revision, 1000);
+//! let pods = database.live(&|key| key.starts_with(b"/registry/pods/"))?;
+//! assert!(pods.is_empty());
+//! # Ok(())
+//! # }
+//! ```
 
 pub mod database;
 pub mod history;

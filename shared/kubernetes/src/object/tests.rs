@@ -87,7 +87,7 @@ fn the_test_data_of_kubernetes_equals_its_json() {
     let debian = "/usr/share/gocode/src/k8s.io/api/testdata/HEAD";
     let (folder, is_required) = std::env::var("K8S_TESTDATA").map_or((debian.into(), false), |folder| (folder, true));
     if !is_required && !Path::new(&folder).exists() {
-        return eprintln!("skipped: golang-k8s-api-dev isn't installed");
+        return eprintln!("skipped: its data is missing. To install it: apt install golang-k8s-api-dev");
     }
     let (mut equal, mut newer) = (0, 0);
     for file in fs::read_dir(folder).unwrap() {

@@ -202,7 +202,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     if Command::new("etcd").arg("--version").output().is_err() {
         let may_skip = !std::env::var("ETCD_BACKUP_NO_SKIPS").is_ok_and(|value| value == "1");
         assert!(may_skip, "etcd isn't installed, and ETCD_BACKUP_NO_SKIPS=1");
-        return eprintln!("skipped: etcd isn't installed");
+        return eprintln!("skipped: etcd is missing. To install it: apt install etcd-server");
     }
     let directory = tempfile::tempdir().unwrap();
     let data: [PathBuf; 3] = MEMBERS.map(|member| directory.path().join(member.to_string()));
