@@ -41,7 +41,7 @@ test test-all: .venv/installed .venv-sam/installed
 	cargo build --locked --all-targets
 	cargo test --locked --quiet
 	@# One more process than cores, because tests also wait for real servers.
-	$(PYTHON) -m pytest -q -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal $(PYTEST_FLAGS) tests
+	$(PYTHON) -m pytest -q -rfEs -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal $(PYTEST_FLAGS) tests
 
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part

@@ -14,10 +14,9 @@ from harness.aws import SCHEDULED_EVENT
 from harness.emulated_aws.ec2 import is_locked
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_audit_is_consistent, invoke_offered, run_commands
-from harness.programs import IS_THOROUGH
 from harness.restore_helpers import STAGES, apply, ask, stopped_at
 
-# What happens, and on how many of the 60 days. Outside CI, seven different things happen.
+# What happens, and on how many of the 60 days.
 DAYS = {
     "nothing": 16,
     "replace_node": 5,
@@ -181,6 +180,7 @@ def delete_old_snapshots(aws):
             aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
 def test_every_finding_is_true_and_none_is_missing(aws, seed):
     chance = random.Random(seed)
@@ -189,8 +189,8 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
     aws.settings = {"RETAIN_COUNT": "4", "HOURLY_RETAIN_COUNT": "8", "DRILL_INTERVAL_DAYS": "30"}
     aws.invoke("converge", {})
     aws.advance(days=2)
-    log, counts = [], [count if IS_THOROUGH else 1 for count in DAYS.values()]
-    for happening in chance.sample([*DAYS], counts=counts, k=sum(counts) if IS_THOROUGH else 7):
+    log, counts = [], [*DAYS.values()]
+    for happening in chance.sample([*DAYS], counts=counts, k=sum(counts)):
         day = Day(aws, clusters, chance)
         day.wait_until(5, 50)
         getattr(day, happening)()

@@ -3,7 +3,6 @@
 import itertools
 import os
 import re
-import shutil
 import ssl
 import subprocess
 import threading
@@ -21,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from harness.etcd import free_port
 from harness.lambda_runtime import _one_certificate, binary
+from harness.programs import require
 
 CONFIG = """
 [default]
@@ -154,9 +154,8 @@ def test_it_signs_like_the_library_of_the_aws_cli_in_all_combinations(server, va
     assert seen == {None, "EXPORTED", "OFTHEDEFAULT", "OFSTAGING", "ROLEOFSTAGING"}
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("aws"), reason="the AWS CLI isn't installed")
 def test_with_exported_keys_it_signs_like_the_aws_cli(server, variables):
+    require("aws")
     of_environment = [{}, {"AWS_PROFILE": "staging"}, {"AWS_PROFILE": "stagign"}]
     seen = compare(aws_cli, server, variables, [EXPORTED], of_environment, [None, "staging", "stagign"])
     assert seen == {None, "EXPORTED", "OFSTAGING"}

@@ -10,13 +10,14 @@ from datetime import timedelta
 
 import pytest
 
+from harness.cases import cases
 from harness.etcd import Member, free_port
 from harness.history import shop, step
 from harness.images import kubernetes_objects, put_on, sound_image
-from harness.programs import IS_THOROUGH, require
+from harness.programs import require
 from harness.recording import Recording, records_of
 
-SEEDS = range(12 if IS_THOROUGH else 1)
+SEEDS = cases([0], range(1, 12))
 
 
 @pytest.fixture

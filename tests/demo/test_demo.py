@@ -5,8 +5,6 @@ import re
 import subprocess
 import sys
 
-import pytest
-
 from harness.lambda_runtime import ROOT
 
 
@@ -58,7 +56,6 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
     ), printed
 
 
-@pytest.mark.slow
 def test_the_history_of_the_playground_has_no_gap_after_a_restore_or_with_a_stack():
     look = "delete-namespace; etcd-backup backup k8s.mycompany.tld; etcd-backup history k8s.mycompany.tld"
     printed = run(

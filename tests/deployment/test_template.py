@@ -20,6 +20,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.fleet import kops_fleets
 from harness.invariants import UNUSED, event_to_apply, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
+from harness.programs import require
 from harness.shell import blocks, run_with_real_cli
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
@@ -218,7 +219,6 @@ def test_functions_need_exactly_their_permissions(aws, functions):
         function.check_permissions()
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("sets_create_action", [True, False])
 def test_restore_can_only_delete_what_it_has_made_and_never_used(aws, functions, sets_create_action):
     restore, cluster = functions["restore"], aws.cluster(control_plane_nodes=1)
@@ -382,9 +382,8 @@ def test_the_state_store_is_asked_for_first_and_cannot_be_forgotten(release):
     assert [value for value in values if re.fullmatch(store["AllowedPattern"], value)] == values[-2:]
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("terraform"), reason="Terraform isn't installed")
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
+    require("terraform")
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
     [module] = blocks(DEPLOY, "Deploy with Terraform", "terraform")
     (tmp_path / "main.tf").write_text(module.replace("}", "  retain_count = 20\n}"))
@@ -423,8 +422,7 @@ def test_each_parameter_of_the_stack_is_a_variable_of_terraform(release):
 @pytest.fixture
 def paste(cloudformation: CloudFormation, tmp_path: Path) -> Callable[..., str]:
     """Runs code blocks in a folder that has the archive of a release."""
-    if not shutil.which("aws"):
-        pytest.skip("the AWS CLI isn't installed")
+    require("aws")
     release = shutil.copytree(cloudformation.release, tmp_path / "dist/etcd-backup")
     shutil.make_archive(str(tmp_path / "etcd-backup"), "gztar", release.parent, release.name)
     return lambda *pasted: run_with_real_cli("".join(pasted), cloudformation.environment, tmp_path)
@@ -445,7 +443,6 @@ def test_the_commands_in_the_documentation_create_update_and_remove_a_stack(clou
     assert cloudformation.settings() == {}
 
 
-@pytest.mark.slow
 def test_the_commands_in_the_documentation_create_and_update_a_stack_set(cloudformation, paste, tmp_path):
     organizations, stack_sets = cloudformation.boto("organizations"), cloudformation.boto("cloudformation")
     organizations.create_organization(FeatureSet="ALL")

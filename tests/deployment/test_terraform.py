@@ -2,14 +2,11 @@
 
 import copy
 
-import pytest
-
 from harness.aws import SCHEDULED_EVENT
 from harness.shell import blocks, run_bash
 from harness.terraform import start_terraform
 
 
-@pytest.mark.slow
 def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     terraform = start_terraform(aws, tmp_path)
     [policy] = aws.policies.values()

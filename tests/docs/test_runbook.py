@@ -28,7 +28,6 @@ def last_command_in(text):
     return re.findall(r"^ *(etcd-backup .*)$", text, re.MULTILINE)[-1]
 
 
-@pytest.mark.slow_cases
 def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
     aws.has_stack = False
     aws.allow("etcd-backup", [json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))])
@@ -74,7 +73,6 @@ def test_a_plan_that_takes_long_is_shown(aws):
     assert "Plan r-" in run_bash(aws, f"{RESTORE}[ $? = 1 ]", typed="\n")
 
 
-@pytest.mark.slow
 def test_a_failure_is_shown_although_the_restore_waits_for_the_same(aws, cluster):
     aws.fail("ec2", "CreateVolume", count=120, code="InsufficientVolumeCapacity", status=500)
     with aws.schedule():

@@ -10,7 +10,6 @@ from botocore.exceptions import ClientError
 from harness import fleet
 from harness.images import put_on, sound_image
 from harness.lambda_runtime import Process
-from harness.programs import is_sampled
 from harness.shell import run_bash
 
 TRUST = '{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":"sts:AssumeRole","Principal":{"Service":"dlm.amazonaws.com"}}]}'
@@ -224,8 +223,9 @@ def test_groups_launch_no_instance_without_capacity_or_while_suspended(aws):
     assert len(cluster.control_plane_nodes) == 1
 
 
+@pytest.mark.exhaustive
 def test_every_cluster_of_kops_tests_can_be_created(aws):
-    for kops_fleet in [found for found in fleet.kops_fleets() if is_sampled(found["name"])]:
+    for kops_fleet in fleet.kops_fleets():
         aws.reset()
         cluster = aws.kops_fleet(kops_fleet)
         assert len(cluster.attached()) == len(kops_fleet["volumes"]), kops_fleet["name"]

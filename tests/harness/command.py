@@ -45,6 +45,8 @@ class Command(Process):
             "TERM": "xterm-256color",
             "LANG": "C.UTF-8",
             "AWS_EC2_METADATA_DISABLED": "true",
+            # Without a stack, the command demands a state store.
+            "KOPS_STATE_STORE": None if aws.has_stack and "--local" not in arguments else "none",
             **(environment or {}),
         }
         line: list[Any] = [binary(self.name), *arguments]

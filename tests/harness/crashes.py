@@ -4,11 +4,10 @@ import json
 import re
 
 from harness.lambda_runtime import FunctionError
-from harness.programs import is_sampled
 
 
 class Killer:
-    """Kills the function before and after each call that is new. Outside CI, it only does so at a sample of them."""
+    """Kills the function before and after each call that is new."""
 
     def __init__(self, aws, cluster):
         self.aws, self.cluster = aws, cluster
@@ -26,8 +25,7 @@ class Killer:
             self.stage = restores[-1]["stage"]
         if moment not in self.moments:
             self.moments.add(moment)
-            if is_sampled(len(self.moments)):
-                self.aws.functions[call.access_key_id].kill()
+            self.aws.functions[call.access_key_id].kill()
 
     def _describe(self, call):
         parameters = call.parameters

@@ -1,22 +1,31 @@
-"""The real programs of etcd and Kubernetes, which not every machine has."""
+"""The real programs that some tests need, and that not every machine has."""
 
 import os
 import shutil
-import zlib
 
 import pytest
 
-# CI sets this. Then the slow tests run, too, and the long ones try more cases.
-IS_THOROUGH = os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1"
+_KUBERNETES = "conda install -c conda-forge kubernetes-server kubernetes-client kubernetes-helm"
+_HOW_TO_INSTALL = {
+    "aws": "pip install awscli",
+    "etcd": "apt install etcd-server",
+    "etcdctl": "apt install etcd-client",
+    "helm": _KUBERNETES,
+    "kube-apiserver": _KUBERNETES,
+    "kube-controller-manager": _KUBERNETES,
+    "kubectl": _KUBERNETES,
+    "terraform": "see https://developer.hashicorp.com/terraform/install",
+    "unshare": "apt install util-linux",
+    "zsh": "apt install zsh",
+}
+# .ci/run doesn't install these.
+_OPTIONAL_IN_CI = {"aws", "terraform"}
 
 
 def require(*programs: str) -> None:
-    """Skips the test if a program isn't on the PATH. With ETCD_BACKUP_NO_SKIPS=1, the test fails instead."""
-    if missing := [program for program in programs if not shutil.which(program)]:
-        end = pytest.fail if IS_THOROUGH else pytest.skip
-        end(f"not installed: {', '.join(missing)}")
-
-
-def is_sampled(case: object) -> bool:
-    """Whether a long test tries this one of its many cases. CI tries all, and other runs a random, but fixed quarter."""
-    return IS_THOROUGH or zlib.crc32(repr(case).encode()) % 4 == 0
+    """Skips the test if a program isn't on the PATH. With ETCD_BACKUP_NO_SKIPS=1, as in CI, the test fails instead."""
+    for program in programs:
+        if not shutil.which(program):
+            must_run = os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1" and program not in _OPTIONAL_IN_CI
+            end = pytest.fail if must_run else pytest.skip
+            end(f"{program} is missing. To install it: {_HOW_TO_INSTALL[program]}")

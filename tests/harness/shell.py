@@ -91,7 +91,9 @@ def run_bash(aws: Any, script: str, shell: str = "bash", typed: str = "") -> str
                 aws.advance(seconds=float(arguments[0]))
                 answer = ""
             elif command == "etcd-backup":
-                run = aws.command(*arguments[1:], environment={"KOPS_STATE_STORE": arguments[0] or None}, typed=typed)
+                run = aws.command(
+                    *arguments[1:], environment={"KOPS_STATE_STORE": arguments[0]} if arguments[0] else {}, typed=typed
+                )
                 answer = f"{run.returncode % 256}\0{without_control_codes(run.stdout) if typed else run.stdout}\0{run.stderr}"
             elif command == "date":
                 answer = f"{aws.now:%H:%M:%S}"

@@ -1,12 +1,13 @@
 """A disk of a certain size for temporary files, without any privileges."""
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+
+from harness.programs import require
 
 
 @contextmanager
@@ -16,8 +17,7 @@ def small_disk(mebibytes: int) -> Iterator[Path]:
     It is in memory, and mounted in the namespace of a process that lives as long as it is needed.
     """
     script = f"mount -t tmpfs -o size={mebibytes}m tmpfs /tmp && echo mounted && read _"
-    if not shutil.which("unshare"):
-        pytest.skip("unshare isn't installed")
+    require("unshare")
     line = ["unshare", "--map-root-user", "--mount", "sh", "-c", script]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         if not holder.stdout.readline():

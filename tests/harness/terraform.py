@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
+from harness.programs import require
+
 
 def start_terraform(aws: Any, directory: Path) -> Callable[..., None]:
     """Creates the resources in tests/terraform on the emulated AWS. Returns a function that runs Terraform commands."""
-    if not shutil.which("terraform"):
-        pytest.skip("Terraform isn't installed")
+    require("terraform")
     shutil.copytree(Path(__file__).parents[1] / "fixtures/terraform", directory, dirs_exist_ok=True)
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:

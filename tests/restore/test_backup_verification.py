@@ -72,7 +72,6 @@ def test_the_newest_data_is_taken_and_not_the_newest_backup(aws):
     assert "data of 2026-11-22 07:30" in named["text"]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("source", ["snapshots", "kops"])
 def test_backups_after_etcd_lost_its_data_are_refused(aws, source):
     """etcd-manager has emptied etcd, and Kubernetes was installed anew. Nobody has read a backup before."""
@@ -223,7 +222,6 @@ def test_at_chooses_an_older_backup(aws):
     assert plan(aws, cluster, at=f"{yesterday.isoformat()}Z")["backup"]["id"] == older["main/a"]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("source", ["another Region", "another cluster"])
 def test_a_named_snapshot_only_needs_the_tag_of_its_cluster(aws, source):
     cluster = aws.cluster()

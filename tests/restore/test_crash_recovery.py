@@ -25,7 +25,6 @@ def restore(aws, cluster, event, volumes_created):
     return answer
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("lost", [False, True], ids=["volumes there", "volumes lost"])
 def test_a_restore(aws, lost):
     cluster = aws.cluster(etcd_clusters=("main",))

@@ -81,7 +81,6 @@ def test_nobody_waits_for_a_snapshot_that_was_deleted(aws):
     assert aws.now - began < timedelta(seconds=5)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("failure", ["key", "refused block", "failed snapshot", "outage"])
 def test_a_failure_while_writing_stops_the_restore(aws, failure):
     planned = plan(aws, small_cluster(aws, volume=ENCRYPTED))

@@ -56,7 +56,6 @@ def test_a_plan_that_needs_more_than_the_disk_of_lambda_offers_local_and_there_i
     assert_runs_on(aws, cluster, volumes_of(json.loads(run.stdout)))
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(("during", "mebibytes"), [("reading", 8), ("downloading", 8), ("unpacking", 15)])
 def test_a_full_disk_does_not_count_against_a_backup(aws, large, during, mebibytes):
     cluster = aws.cluster(etcd_clusters=("main",), control_plane_nodes=1)

@@ -50,7 +50,6 @@ def test_a_name_alone_brings_a_lost_cluster_back_without_a_schedule(aws, cluster
     assert not changes(aws, calls)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("removed", ["Name", "k8s.io/etcd/main"], ids=["by its tag", "by its Name"])
 def test_a_name_alone_only_plans_if_a_volume_of_main_is_left(aws, removed):
     cluster = aws.cluster(etcd_clusters=("main",))
@@ -217,7 +216,6 @@ def test_cancel_ends_a_restore_that_is_stuck_but_deletes_no_volume_that_the_clus
 # Two hours without progress
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("stage", STAGES)
 def test_two_hours_without_progress_end_a_restore(aws, cluster, stage):
     before = resources(aws)
@@ -272,7 +270,6 @@ def test_a_forgotten_restore_does_not_overwrite_the_cluster_a_month_later(aws, c
 # Restores that know nothing of each other
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_plan_takes_over_from_a_restore_whose_record_is_gone(aws, stage):
     cluster = aws.cluster(
@@ -300,7 +297,6 @@ def test_a_plan_takes_over_from_a_restore_whose_record_is_gone(aws, stage):
     assert volumes_of(ask(aws, cluster, "plan"), "old_volume_id") == cluster.volumes
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("later_is", ["at its beginning", "done"])
 def test_the_later_of_two_restores_wins(aws, cluster, stage, later_is):

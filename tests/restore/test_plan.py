@@ -74,7 +74,6 @@ def test_a_plan_is_refused_if_the_organization_denies(aws, action):
     assert not changes(aws) and resources(aws) == before
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("was_readable", [False, True])
 def test_a_plan_says_that_the_key_of_the_volumes_may_not_be_used(aws, was_readable):
     cluster = small_cluster(aws, volume={"encrypted": True, "kms_key_id": KEY})
@@ -184,7 +183,6 @@ def test_nodes_that_the_backup_does_not_know_are_counted_unless_it_is_encrypted(
     assert not re.search("All other nodes|newer nodes|volume created", text)
 
 
-@pytest.mark.slow
 def test_records_fit_into_the_table_with_5000_nodes_and_10000_volumes(aws, tmp_path, monkeypatch):
     """All nodes were replaced, and all volumes have changed. Their names are as long as Kubernetes allows."""
     require("etcd")

@@ -131,7 +131,6 @@ def flip_a_bit(log):
         os.pwrite(file.fileno(), b".", at)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("later", "reason"),
     [

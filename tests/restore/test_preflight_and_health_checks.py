@@ -246,7 +246,6 @@ def test_etcd_serves_when_kops_has_backed_up_every_etcd_cluster(aws):
     assert backed_up_by_nodes(aws) == {"main", "events"}
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("reason", ["no control-plane node", "events does not start", "main has other data"])
 def test_etcd_does_not_count_as_healthy_if(aws, restore_rules, reason):
     cluster = cluster_with_store(aws)
@@ -276,7 +275,6 @@ def test_etcd_does_not_count_as_healthy_if(aws, restore_rules, reason):
     assert warning in answer["text"] and warning in aws.messages[-1]["message"]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("reason", ["copy", "no state store", "no etcd-cluster-spec"])
 def test_nobody_knows_whether_etcd_is_healthy_with(aws, reason):
     cluster = cluster_with_store(aws)

@@ -147,7 +147,6 @@ CALLS = [
 ]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("failure", ["lost answers", "throttling", "a long outage"])
 def test_temporary_failures_only_delay_a_restore(aws, failure):
     cluster = aws.cluster(etcd_clusters=("main",))
@@ -415,7 +414,6 @@ def assert_kops_has_nothing_to_do(aws, cluster):
     assert {id: dict(aws.ec2.tags[id]) for id in aws.ec2.volumes} == before
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("arrange", "error"),
     [

@@ -162,7 +162,6 @@ def test_a_long_failure_is_shown_in_the_words_of_aws(aws):
     assert re.search(rf"Since 2026-11-22 07:3\d UTC, .*{message}", text)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("zone", ["a", "c"])
 def test_a_zone_without_capacity_only_delays_the_end(aws, zone):
     cluster = aws.cluster(etcd_clusters=("main",))
@@ -278,7 +277,6 @@ def test_the_rollback_is_a_restore_of_the_replaced_data(aws):
     assert b"5e1c0de5-0000-4000-8000-000000000002" in database_in(aws.ec2.volumes[cluster.volumes["main/a"]].image)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "operation", ["StartSnapshot", "CreateVolume", "DeleteTags", "TerminateInstances", "AttachVolume"]
 )

@@ -7,7 +7,6 @@ import pytest
 from harness import large_database
 from harness.images import put_on
 from harness.invariants import assert_runs_on, volumes_of
-from harness.programs import IS_THOROUGH
 from harness.restore_helpers import calls_of, running_members, small_cluster
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -40,26 +39,13 @@ def is_backup_read(call):
     return call.operation == "GetObject" and call.parameters["Key"].endswith("etcd.backup.gz")
 
 
-def moments(calls):
-    """The numbers of the calls after which the laptop sleeps. Unless this is CI, one call stands for others like it."""
-    first, changes, has_read = {}, 0, False
-    for call in calls:
-        changes += is_change(call)
-        has_read |= is_backup_read(call)
-        is_waiting = call.service != "ebs" and not call.is_write
-        if IS_THOROUGH:
-            first[call.number] = call.number
-        else:
-            first.setdefault((changes, has_read, call.service if is_waiting else call.name), call.number)
-    return list(first.values())
-
-
-@pytest.mark.parametrize("part", range(PARTS if IS_THOROUGH else 1))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("part", range(PARTS))
 def test_three_days_pass_after_each_call(aws, restore_rules, part):
     assert restore(aws, working_cluster(aws)).returncode == 0
-    numbers = moments(aws.calls)
+    numbers = [call.number for call in aws.calls]
     assert len(numbers) > 20
-    for number in numbers[part::PARTS] if IS_THOROUGH else numbers[::8]:
+    for number in numbers[part::PARTS]:
         restore_rules.check()
         aws.reset()
         restore_rules.__init__(aws)
@@ -104,7 +90,6 @@ def sleep_after(aws, number):
         assert answer["cluster_state"] == "between_volumes" and run.returncode == 1, about
 
 
-@pytest.mark.slow
 def test_a_slow_but_steady_transfer_is_not_cancelled(aws, tmp_path):
     aws.has_stack = False
     cluster = small_cluster(aws)

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
         {"control_plane_nodes": 1},
         pytest.param(
             {"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")},
-            marks=pytest.mark.slow,
+            marks=pytest.mark.exhaustive,
         ),
     ],
     ids=["three control-plane nodes", "one control-plane node", "five control-plane nodes"],
@@ -116,7 +116,6 @@ def test_old_data_gets_the_version_of_etcd_that_control_plane_nodes_have_now(aws
     assert read_file(aws.ec2.volumes[volumes_of(answer)["main/a"]].image, "/state").endswith(b"3.7.1")
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("kops", ["1.11", "1.25", "1.36"])
 def test_control_plane_nodes_of_every_kops_version_find_volumes_from_old_snapshots(aws, kops):
     """Before kops 1.26, volumes and their snapshots have only one of the two role tags."""
@@ -167,7 +166,6 @@ def test_the_iops_of_gp2_volumes_are_not_requested(aws):
     assert [(volume["VolumeType"], volume.get("Iops")) for volume in created] == [("gp2", None)] * 2
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("volume", "expected"),
     [
