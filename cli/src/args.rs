@@ -16,12 +16,15 @@ use jiff::Timestamp;
 #[derive(Args)]
 #[command(next_help_heading = "Options of all commands")]
 pub struct Options {
-    /// kops's state store, for example s3://my-kops-state. A stack uses its own parameter StateStore instead
+    /// kops's state store, for example s3://my-kops-state, or none. A stack uses its own parameter StateStore instead
     #[arg(long, global = true, value_name = "URL", env = "KOPS_STATE_STORE", hide_env_values = true)]
     pub state: Option<String>,
     /// Whether the state store is from the command line, and not from the environment or from kops's configuration.
     #[arg(skip)]
     pub is_state_named: bool,
+    /// Whether the command demands a state store if there is no stack.
+    #[arg(skip)]
+    pub is_state_needed: bool,
     /// The AWS Region of the cluster
     #[arg(long, global = true)]
     pub region: Option<String>,

@@ -11,7 +11,6 @@ use etcd_backup_aws::lambda::{self, Outcome};
 use etcd_backup_aws::{Aws, profile, sts};
 use etcd_backup_core::error::{Cause, ErrorKind};
 use etcd_backup_core::format::more;
-use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use etcd_backup_core::shell::Shell;
@@ -28,6 +27,8 @@ use crate::ui::Ui;
 /// The kind of the failure if Lambda hasn't answered. The function may have run all the same.
 const NO_RESPONSE: &str = "Lambda.NoAnswer";
 const ADD_LOCAL: &str = "To do the work here instead, with your own credentials, add --local.";
+const NAME_STATE_STORE: &str = "Without a stack, this needs kops's state store. Name it with --state s3://BUCKET or \
+    KOPS_STATE_STORE. To work only with snapshots, add --state none.";
 /// Work that runs here has no time limit.
 const LOCAL_TIME: SignedDuration = SignedDuration::from_hours(365 * 24);
 
@@ -216,7 +217,7 @@ impl<'a> Client<'a> {
         let aws = self.aws.clone();
         let settings = settings.clone();
         let now = Timestamp::now();
-        let mut invocation = Invocation {
+        let invocation = Invocation {
             event,
             now,
             deadline: now + LOCAL_TIME,
@@ -227,14 +228,7 @@ impl<'a> Client<'a> {
         Ok(match function {
             Function::Restore => json!(restore::handle(aws, settings, invocation).await?),
             Function::Converge => json!(converge::handle(aws, settings, invocation).await?),
-            Function::Audit => {
-                // There is no schedule that has made the daily checks.
-                let named: Vec<ClusterName> =
-                    serde_json::from_value(invocation.event["clusters"].clone()).unwrap_or_default();
-                restore::check_now(&aws, &settings, &invocation, named).await?;
-                invocation.now = Timestamp::now();
-                json!(audit::handle(aws, settings, invocation).await?)
-            }
+            Function::Audit => json!(audit::handle(aws, settings, invocation).await?),
         })
     }
 
@@ -249,7 +243,11 @@ impl<'a> Client<'a> {
 
     /// The settings are the defaults. The environment variables of the functions aren't read.
     async fn set_up_here(&self) -> Result<Local, Failure> {
-        let state_stores = Vec::from_iter(self.options.state.as_deref().map(state_store).transpose()?);
+        if self.options.is_state_needed && self.options.state.is_none() {
+            return Err(Failure::new(ErrorKind::InvalidSetting, NAME_STATE_STORE));
+        }
+        let url = self.options.state.as_deref().filter(|url| *url != "none");
+        let state_stores = Vec::from_iter(url.map(state_store).transpose()?);
         let identity = sts::identity(&self.aws).await?;
         let region = self.aws.region();
         let file = state_folder()?.join(format!("etcd-backup/{}-{region}.json", identity.account));

@@ -144,6 +144,14 @@ fn help_template() -> String {
 }
 
 impl Command {
+    /// Whether its answer would be wrong, or a restore unsafe, without kops's backups and control files.
+    pub fn needs_state_store(&self) -> bool {
+        match self {
+            Self::List(arguments) => arguments.cluster.is_some(),
+            command => matches!(command, Self::Restore(_) | Self::Drill(_) | Self::Audit(_)),
+        }
+    }
+
     pub async fn run(self, options: &Options, ui: &Ui) -> Result<Exit, Failure> {
         if options.output == Format::Name && !matches!(self, Self::Get(_)) {
             wrong_usage("-o name is only for the command get");

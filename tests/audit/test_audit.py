@@ -51,7 +51,7 @@ def test_a_healthy_cluster(aws, backed_up):
     assert cluster.pop("locked_until").startswith("2026-12-16T07:30")
     assert cluster == {"cluster": backed_up.name, "volumes": 6, "restorable": True, "last_drill": None}
     assert ["state store" in line for line in audit.pop("unchecked")] == [True]
-    assert len(audit.pop("text").splitlines()) <= 5
+    assert audit.pop("text").startswith("OK: 1 cluster can be restored (eu-west-2, account 123456789012)\n")
     assert audit.pop("audited_at").startswith("2026-12-09T07:30")
     assert audit == {
         "worst": "ok",
@@ -89,7 +89,7 @@ def test_a_missing_snapshot_is_found_and_published(aws, backed_up):
     assert (audit["worst"], audit["alerted"]) == ("critical", True)
     [message] = aws.messages
     assert message["subject"] == f"CRITICAL: snapshot missing for {backed_up.name} in eu-west-2, account 123456789012"
-    assert "What to do:" in audit["text"]
+    assert message["message"].startswith(f"CRITICAL  {backed_up.name}  snapshot_missing\n")
     aws.fail("sns", "Publish", code="AuthorizationError", status=403)
     with pytest.raises(FunctionError, match="sns:Publish"):
         aws.invoke("audit", {})
@@ -156,7 +156,7 @@ def test_the_printed_commands_help_if_there_has_never_been_a_policy(aws):
     aws.advance(days=3)
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["not_restorable", "policy_missing"]
-    assert "has no snapshot since" in audit["text"] and "etcd-backup=off" in audit["text"]
+    assert "No snapshot since the run" in audit["text"]
     run_commands(aws, audit["text"], "etcd-backup ")
     aws.advance(minutes=5)
     assert kinds(aws.invoke("audit", {})) == []
@@ -205,7 +205,6 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
     assert aws.invoke("audit", {})["worst"] == "ok"
 
 
-@pytest.mark.slow
 def test_planned_changes_cause_no_findings(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     settings = {}
@@ -248,8 +247,8 @@ def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer,
     audit = aws.invoke("audit", {})
     [finding] = audit["findings"]
     assert (finding["kind"], finding["severity"]) == ("not_restorable", severity)
-    checked_again = run_commands(aws, audit["text"].partition("check it again")[2], "etcd-backup ")
-    assert re.search("^Error: .* no good backup" if newer == "forbidden" else "^Plan r-", checked_again, re.MULTILINE)
+    checked_again = run_commands(aws, audit["text"].partition("check again")[2], "etcd-backup audit")
+    assert f"{severity.upper()}  {cluster.name}  not_restorable" in checked_again
 
 
 def test_a_control_plane_node_that_has_lost_both_volumes_is_named(aws, backed_up):
@@ -258,13 +257,12 @@ def test_a_control_plane_node_that_has_lost_both_volumes_is_named(aws, backed_up
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_missing"]
     assert f"--instance-ids {node}\n" in audit["text"]
-    assert invoke_offered(aws, audit["text"])["stage"] == "planned"
+    assert "etcd-backup restore" not in audit["text"]
     run_commands(aws, audit["text"])
     aws.advance(minutes=5)
     assert node not in backed_up.control_plane_nodes
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     "has_control_plane", [False, True], ids=["without control-plane nodes", "with control-plane nodes"]
 )
@@ -290,7 +288,7 @@ def test_the_advice_keeps_the_last_backup_of_an_etcd_that_was_emptied(aws):
     aws.advance(days=1)
     check_clusters(aws)
     text = aws.invoke("audit", {})["text"]
-    assert re.search("made again on purpose.* ends with the first daily check after 2026-12-01 06:", text), text
+    assert re.search("made again on purpose.* ends with the first check after 2026-12-01 06:", text), text
     run_commands(aws, text)
 
     aws.advance(days=7)
@@ -317,7 +315,7 @@ def test_what_is_wrong_with_the_whole_state_store_is_one_finding(aws):
     for cluster in clusters:
         aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state", region="us-east-1")
     aws.invoke("converge", {})
-    aws.advance(hours=2)
+    aws.advance(minutes=90)
     s3 = aws.boto("s3", "us-east-1")
 
     def found():
@@ -445,7 +443,7 @@ def test_the_target_tags_on_the_page_on_costs_leave_root_volumes_alone(aws):
 
 
 def test_an_unreadable_record_hides_no_other_cluster(aws, backed_up):
-    item = {"cluster": {"S": "old.mycompany.tld"}, "version": {"S": "1"}, "record": {"S": "{}"}}
+    item = {"cluster": {"S": "old.mycompany.tld"}, "version": {"S": "1"}, "record": {"S": "{"}}
     aws.default_settings()
     aws.boto("dynamodb").put_item(TableName="restores", Item=item)
     backed_up.lose_volumes("main/c")

@@ -7,7 +7,7 @@ import pytest
 from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_audit_is_consistent, invoke_offered
-from harness.restore_helpers import apply, deny, operations, plan, protect_node, refusal, stopped_at
+from harness.restore_helpers import apply, ask, deny, operations, plan, protect_node, refusal, stopped_at
 
 STORE = "s3://my-kops-state"
 
@@ -36,6 +36,7 @@ def cluster(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
     aws.advance(hours=2)
+    cluster.back_up_by_kops(STORE)
     return cluster
 
 
@@ -45,13 +46,25 @@ def test_without_a_stack_only_what_cannot_be_restored_is_critical(aws, cluster):
     assert outline(mistyped) == (False, ["critical not_restorable", "warning policy_missing"])
 
 
-def test_without_a_state_store_nobody_knows_whether_a_lost_cluster_has_backups(aws, cluster):
+@pytest.mark.parametrize("line", ["audit", "restore NAME --dry-run", "drill NAME", "list NAME"])
+def test_without_a_stack_a_state_store_must_be_named(aws, cluster, line):
+    aws.has_stack = False
+    run = aws.command(*line.replace("NAME", cluster.name).split(), environment={"KOPS_STATE_STORE": None})
+    assert (run.returncode, run.stdout) == (1, "") and run.stderr.count("--state none") == 1, run
+
+
+@pytest.mark.parametrize("line", ["converge --yes", "backup NAME", "list"])
+def test_other_commands_need_no_state_store(aws, cluster, line):
+    aws.has_stack = False
+    run = aws.command(*line.replace("NAME", cluster.name).split(), environment={"KOPS_STATE_STORE": None})
+    assert run.returncode == 0, run
+
+
+def test_with_the_state_store_none_nobody_says_that_kops_has_no_backups(aws, cluster):
     cluster.lose_volumes()
-    answer = by_command(aws, code=3)
-    assert outline(answer)[0] is None
+    answer = by_command(aws, "--state", "none", code=3)
     for text in (answer["text"], aws.command("restore", cluster.name, "--local", "--dry-run").stderr):
-        assert "it is unknown whether kops has" in text and "--state" in text
-        assert "It has no backup" not in text and "can't be restored" not in text
+        assert "kops's backups weren't searched" in text and "--state" in text
 
 
 def test_backups_that_may_not_be_read_are_not_missing(aws, cluster):
@@ -60,9 +73,9 @@ def test_backups_that_may_not_be_read_are_not_missing(aws, cluster):
     words = deny(aws, "s3:GetObject")
     aws.permissions["audit"] = aws.permissions["restore"]
     answer = by_stack(aws)
-    assert outline(answer) == (False, ["critical volume_missing"])
+    assert outline(answer) == (False, ["critical volume_missing", "warning state_store_unsafe"])
     for text in (answer["text"], refusal(plan, aws, cluster).message):
-        assert words.split()[-1] in text and "it is unknown whether kops has" in text
+        assert words.split()[-1] in text and "can't be read" in text
 
 
 def test_a_backup_store_that_the_functions_may_not_read_is_not_ok(aws, cluster):
@@ -107,7 +120,7 @@ def test_attached_volumes_whose_tags_name_no_cluster_are_not_lost(aws, cluster):
             del aws.ec2.tags[volume][key]
     answer = by_stack(aws, clusters=[cluster.name])
     assert "critical volume_missing" not in outline(answer)[1]
-    assert "whose tags name no cluster" in answer["unchecked"][0]
+    assert "whose tags name no etcd member" in answer["unchecked"][0]
 
 
 def test_etcd_that_is_emptied_after_the_daily_check(aws, cluster):
@@ -115,15 +128,63 @@ def test_etcd_that_is_emptied_after_the_daily_check(aws, cluster):
     assert by_stack(aws)["unchecked"] == []
     aws.advance(minutes=15)
     cluster.back_up_by_kops(STORE)
-    answer = aws.invoke("audit", {})
-    assert answer["text"].startswith("OK") and f"newest backup of {cluster.name} was not read" in answer["unchecked"][0]
+    assert aws.invoke("audit", {})["text"].startswith("OK")
 
     aws.advance(minutes=15)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.write_control_files("my-kops-state")  # as etcd-manager does when it has created an etcd cluster
     answer = aws.invoke("audit", {})
-    assert outline(answer) == (None, []) and not answer["text"].startswith("OK")
+    assert outline(answer) == (False, ["critical not_restorable"]) and "began anew" in answer["text"]
     assert refusal(plan, aws, cluster).type == "BackupDoubtful"
+
+
+def test_the_command_checks_each_cluster_before_it_audits(aws, cluster):
+    other = aws.cluster("other.mycompany.tld", control_plane_nodes=1)
+    other.write_control_files("my-kops-state")
+    aws.invoke("converge", {})
+    assert by_stack(aws)["worst"] == "ok"
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(hours=1)
+    cluster.back_up_by_kops(STORE)
+
+    run = aws.command("audit")
+    assert run.returncode == 3 and run.stdout.startswith("CRITICAL: 1 of 2 clusters can't be restored"), run
+    assert run.stderr == f"Checking {cluster.name} (1 of 2)\nChecking {other.name} (2 of 2)\n"
+    assert "another Kubernetes cluster" in run.stdout
+
+
+def test_a_check_that_crashes_hides_no_other_cluster(aws, cluster):
+    other = aws.cluster("other.mycompany.tld", control_plane_nodes=1)
+    other.write_control_files("my-kops-state")
+    aws.invoke("converge", {})
+    protect_node(aws, other)
+
+    def crash(call):
+        if call.operation == "GetObject" and cluster.name in call.parameters["Key"] and ".gz" in call.parameters["Key"]:
+            aws.functions[call.access_key_id].kill()
+
+    aws.before_each_call.append(crash)
+    run = aws.command("audit", "-o", "json")
+    assert [one["restorable"] for one in json.loads(run.stdout)["clusters"]] == [None, False]
+    assert run.returncode == 3 and f"{cluster.name} could not be checked now" in run.stderr
+
+
+def test_a_person_who_may_not_invoke_restore_gets_the_stored_check(aws, cluster):
+    aws.invoke("converge", {})
+    by_stack(aws)
+    allowed = {"Effect": "Allow", "Action": "lambda:InvokeFunction", "Resource": "*:etcd-backup-audit"}
+    aws.allow("etcd-backup", [{"Statement": [allowed]}])
+    run = aws.command("audit")
+    assert run.returncode == 0 and run.stdout.startswith("OK") and "the last stored check" in run.stderr, run
+
+
+def test_a_check_answers_with_the_refusal(aws, cluster):
+    assert ask(aws, cluster, "check")["restorable"] is True
+    protect_node(aws, cluster)
+    answer = ask(aws, cluster, "check")
+    assert (answer["restorable"], answer["problem_type"]) == (False, "ControlPlaneNotReplaceable")
+    assert refusal(aws.invoke, "restore", {"action": "check", "cluster": "typo"}).type == "ClusterNotFound"
+    assert "typo" not in str(aws.boto("dynamodb").scan(TableName="restores")["Items"])
 
 
 def test_etcd_that_is_emptied_on_the_day_of_a_restore(aws):
@@ -162,32 +223,16 @@ def test_a_refused_plan_overrules_the_daily_check_until_a_plan_succeeds(aws, clu
     assert outline(aws.invoke("audit", {})) == (True, [])
 
 
-def test_backups_that_nobody_has_read_do_not_count_as_good(aws, cluster):
-    aws.invoke("converge", {})
-    assert "or more" not in by_stack(aws)["text"]
-    s3 = aws.boto("s3")
-    files = s3.list_objects_v2(Bucket="my-kops-state", Prefix=f"{cluster.name}/backups/etcd/main/2")["Contents"]
-    aws.advance(minutes=15)
-    cluster.back_up_by_kops(STORE)
-    assert " or more" in aws.invoke("audit", {})["text"]
-
-    for file in files:
-        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
-    answer = aws.invoke("audit", {})
-    assert outline(answer) == (None, []) and "nobody has read any" in answer["unchecked"][0]
-
-
 def test_a_cause_outside_the_clusters_is_one_finding(aws, cluster):
     other = aws.cluster("other.mycompany.tld", control_plane_nodes=1)
     other.write_control_files("my-kops-state")
-    aws.advance(hours=2)
+    aws.advance(minutes=90)
 
     def about_both(answer, kind):
         assert_audit_is_consistent(answer)
         found = [finding.get("clusters") for finding in answer["findings"] if finding["kind"] == kind]
         return found == [[cluster.name, other.name]]
 
-    assert about_both(by_command(aws, code=0), "not_restorable")
     assert about_both(by_command(aws, "--state", "s3://typo", code=3), "not_restorable")
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 90}}
     aws.boto("s3").put_bucket_lifecycle_configuration(Bucket="my-kops-state", LifecycleConfiguration={"Rules": [rule]})

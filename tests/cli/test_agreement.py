@@ -117,7 +117,6 @@ def test_the_question_comes_after_the_same_text_as_that_of_a_dry_run(aws):
         assert f"{shown}. To restore, {QUESTION}" in asked
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize(
     ("stage", "has_newer_backup", "resumes"),
     [("creating_volumes", True, False), ("creating_volumes", False, True), ("starting_etcd", False, True)],

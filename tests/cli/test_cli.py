@@ -16,7 +16,6 @@ from harness.command import CTRL_C, QUESTION, without_control_codes
 from harness.crashes import without_ids
 from harness.invariants import assert_runs_on, invoke_offered, volumes_of
 from harness.lambda_runtime import ROOT
-from harness.programs import is_sampled
 from harness.restore_helpers import ask, changes, resources, stopped_at, when_first, writes
 from harness.shell import blocks
 
@@ -251,10 +250,10 @@ def test_the_command_goes_on_after_the_function_is_killed_or_an_answer_is_lost(a
     assert_is_restored(aws, cluster)
 
 
-@pytest.mark.slow_cases
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("keeps_file", [True, False], ids=["with its file", "without its file"])
 def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(aws, cluster, keeps_file):
-    """Each run is killed at the first call that no run has reached before. Outside CI, only at a sample of them.
+    """Each run is killed at the first call that no run has reached before.
 
     `restore_rules` watches the control-plane nodes.
     """
@@ -268,8 +267,7 @@ def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(a
         moment = (when, call.name, re.sub(r"\b(vol|i)-\w+", "", without_ids(json.dumps(what))))
         if moment not in moments:
             moments.add(moment)
-            if is_sampled(len(moments)):
-                aws.functions[call.access_key_id].kill()
+            aws.functions[call.access_key_id].kill()
 
     aws.before_each_call.append(lambda call: kill_if_new(call, "before"))
     aws.after_each_call.append(lambda call: kill_if_new(call, "after"))

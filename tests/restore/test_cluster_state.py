@@ -7,10 +7,10 @@ import re
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.cases import cases
 from harness.command import CTRL_C
 from harness.invariants import UNUSED, assert_runs_on, event_to_apply, volumes_of
 from harness.lambda_runtime import FunctionError
-from harness.programs import IS_THOROUGH
 from harness.restore_helpers import ask, calls_of, changes, plan, running_members, small_cluster, status_of
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -127,6 +127,20 @@ def test_a_cluster_whose_attached_volumes_have_lost_its_tags_is_not_lost(aws, al
     assert not changes(aws)
 
 
+@pytest.mark.parametrize("has_snapshots", [False, True], ids=["without snapshots", "with snapshots"])
+@pytest.mark.parametrize("kept", [["Name"], []], ids=["only Name", "no tag"])
+def test_a_cluster_whose_attached_volumes_have_lost_all_other_tags_is_not_lost(aws, cluster, kept, has_snapshots):
+    if has_snapshots:
+        cluster.back_up()
+    for tags in [aws.ec2.tags[volume] for volume in cluster.volumes.values()]:
+        for key in tags.keys() - kept:
+            del tags[key]
+    answer = aws.invoke("restore", {"cluster": NAME})
+    assert (answer["stage"], answer["cluster_state"]) == ("planned", "in_use" if kept else "unknown")
+    assert not changes(aws)
+    assert "volume_missing" not in aws.invoke("audit", {})["text"]
+
+
 def test_a_second_volume_without_a_role_tag_is_taken_over(aws):
     cluster = small_cluster(aws)
     tags = aws.ec2.tags[cluster.volumes["main/a"]]
@@ -184,7 +198,7 @@ def test_list_says_if_it_has_not_searched_the_backups_of_kops(aws, cluster):
     assert re.search("weren't searched.*--state", aws.command("list", NAME, "--local").stdout)
 
 
-@pytest.mark.parametrize("seed", range(16 if IS_THOROUGH else 1))
+@pytest.mark.parametrize("seed", cases([0], range(1, 16)))
 def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
     """They don't share a record, and people kill and cancel both."""
     chance = random.Random(seed)

@@ -8,7 +8,7 @@ from botocore.exceptions import ClientError
 
 from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
-from harness.invariants import assert_runs_on, run_commands, volumes_of
+from harness.invariants import assert_runs_on, volumes_of
 from harness.restore_helpers import apply, ask, calls_of, deny
 
 OFF = [{"Key": "etcd-backup", "Value": "off"}]
@@ -70,7 +70,7 @@ def test_each_day_one_daily_snapshot_is_read_and_locked(aws, settings, mode):
     aws.page_size = 1
     audit = aws.invoke("audit", {})
     assert audit["clusters"][0]["locked_until"].startswith("2026-12-01T07:3") and not audit["findings"]
-    assert re.search(f"^{cluster.name}: .*locked until 2026-12-01 07:3", audit["text"], re.MULTILINE)
+    assert re.search(f"^{cluster.name} .* 2026-12-01$", audit["text"], re.MULTILINE)
     assert "locked until 2026-12-01 07:3" in aws.invoke("audit", {"widgetContext": {}})
 
 
@@ -116,7 +116,6 @@ def test_only_a_lower_retention_leaves_orphans(aws):
     assert not locks(aws) and last in snapshots_of(aws, volume)[:-2]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["governance", "compliance"])
 def test_three_weeks_after_etcd_was_emptied_its_data_comes_back(aws, restore_rules, mode):
     cluster = managed_cluster(aws, SNAPSHOT_LOCK=mode)
@@ -142,25 +141,39 @@ def test_the_last_snapshot_of_a_lost_cluster_is_locked_once_for_each_loss(aws):
     cluster = managed_cluster(aws)
     last = cluster.back_up()["main/a"]
     cluster.lose_volumes()
-    text = aws.invoke("audit", {})["text"]
-    assert "The next daily check locks" in text and "lock-snapshot" not in text
-    check(aws)
+    assert "is locked" not in aws.invoke("audit", {})["text"]
+    check(aws, days=1)
     assert locks(aws) == {last: ("governance", 90)}
-    assert re.search(f"{last} of .* is locked until 2027-02-21", findings(aws)["volume_missing"]["message"])
+    assert re.search(f"{last} of .* is locked until 2027-02-22", findings(aws)["volume_missing"]["message"])
 
     # Only EC2 knows that the lock is gone.
     aws.boto("ec2").unlock_snapshot(SnapshotId=last)
     check(aws, days=2)
     text = aws.invoke("audit", {})["text"]
     assert not locks(aws) and "is locked" not in text
-    run_commands(aws, text)
-    assert locks(aws) == {last: ("governance", 90)}
 
     assert aws.restore({"cluster": cluster.name})["stage"] == "done"
     later = cluster.back_up()["main/a"]
     cluster.lose_volumes()
     check(aws, days=1)
-    assert locks(aws).keys() == {last, later}
+    assert locks(aws) == {later: ("governance", 90)}
+
+
+def test_the_last_good_snapshot_is_locked_if_the_data_is_destroyed_on_volumes_that_stay(aws):
+    cluster = managed_cluster(aws, RETAIN_COUNT="4")
+    check(aws)
+    [good] = locks(aws)
+    aws.ec2.volumes[cluster.volumes["main/a"]].image = None
+    check(aws, days=6)
+    assert locks(aws) == {good: ("governance", 90)}
+    assert ask(aws, cluster, "plan")["backup"]["id"] == good
+
+
+def test_a_plan_of_a_person_cancels_neither_the_lock_nor_the_drill_of_that_day(aws):
+    cluster = managed_cluster(aws, DRILL_INTERVAL_DAYS="7")
+    ask(aws, cluster, "plan")
+    check(aws)
+    assert locks(aws) and calls_of(aws, "DeleteVolume")
 
 
 def test_a_longer_lock_of_a_person_stays(aws):
@@ -190,7 +203,7 @@ def test_when_nothing_is_locked(aws, why):
         aws.autoscaling.autoscaling_groups.clear()
     if aws.has_stack:
         check(aws, days=1)
-    assert ("aws ec2 lock-snapshot" in aws.command("audit").stdout) == (why != "off")
+    assert "is locked" not in aws.command("audit").stdout
     assert not calls_of(aws, "LockSnapshot")
 
 
@@ -202,7 +215,6 @@ def test_the_plan_for_an_existing_policy_says_that_locks_will_begin(aws):
     assert "lock" not in aws.invoke("converge", {"action": "plan"}, settings={"SNAPSHOT_LOCK": "none"})["text"]
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("action", ["ec2:LockSnapshot", "ec2:DescribeLockedSnapshots"])
 def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
     cluster = managed_cluster(aws, DRILL_INTERVAL_DAYS="7")
@@ -217,7 +229,7 @@ def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
 
     cluster.lose_volumes()
     check(aws, days=1)
-    assert "aws ec2 lock-snapshot" in aws.invoke("audit", {})["text"]
+    assert "lock_failed" in findings(aws)
     assert aws.restore({"cluster": cluster.name})["stage"] == "done"
     del aws.permissions["restore"]
     check(aws, days=1)
@@ -239,7 +251,6 @@ def test_a_lost_answer_is_no_failure(aws):
     assert len(calls_of(aws, "LockSnapshot")) == 2 and len(locks(aws)) == 1 and not findings(aws)
 
 
-@pytest.mark.slow_cases
 @pytest.mark.parametrize("mode", ["governance", "compliance"])
 def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_deleted(aws, restore_rules, mode):
     cluster = managed_cluster(aws, nodes=3, SNAPSHOT_LOCK=mode)

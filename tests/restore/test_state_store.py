@@ -7,6 +7,7 @@ import re
 import subprocess
 
 import pytest
+import yaml
 
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import FunctionError
@@ -142,7 +143,6 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
     assert kops.search(aws.invoke("audit", {}, settings=SETTINGS)["text"])
 
 
-@pytest.mark.slow
 def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     snapshots = cluster.back_up()
@@ -221,12 +221,29 @@ def test_old_backups_are_found(aws, cluster):
     assert run_commands(aws, f"{log}\n{text}", "kubectl").endswith("k8s-app=etcd-manager-main: backup failed\n")
 
 
-def test_an_unreadable_state_store_is_no_finding(aws, cluster):
+@pytest.mark.parametrize(("interval", "hours"), [(None, 2), ("15m0s", 2), ("1h0m0s", 4)])
+def test_backups_are_overdue_after_two_hours_or_four_intervals(aws, cluster, interval, hours):
+    store = SETTINGS["STATE_STORE"]
+    Store(aws, cluster)
+    cluster.write_spec(store)
+    if interval:
+        s3, file = aws.boto("s3"), cluster.file_in(store, "cluster-completed.spec")
+        spec = yaml.safe_load(s3.get_object(**file)["Body"])
+        for etcd_cluster in spec["spec"]["etcdClusters"]:
+            etcd_cluster["manager"] = {"backupInterval": interval}
+        s3.put_object(**file, Body=yaml.dump(spec))
+    cluster.back_up_by_kops(store)
+    aws.advance(minutes=hours * 60 - 5)
+    assert not [found for found in audit(aws)[0] if "of main" in found]
+    aws.advance(minutes=10)
+    assert [found for found in audit(aws)[0] if "has stopped making backups of main" in found]
+
+
+def test_an_unreadable_state_store_is_a_warning(aws, cluster):
     Store(aws, cluster).lose(CREATED)
     aws.fail("s3", "ListObjectsV2", count=99, code="AccessDenied", status=403)
-    found, text = audit(aws)
-    assert found == []
-    assert "state store: not checked, because s3:ListBucket failed" in text
+    [found], text = audit(aws)
+    assert "s3:ListBucket failed" in found and f"WARNING  {cluster.name}  state_store_unsafe" in text
 
 
 def test_a_restore_that_etcd_manager_would_undo_is_refused(aws, cluster, tmp_path):

@@ -1,7 +1,11 @@
 //! `etcd-backup audit`
+//!
+//! The function `audit` only reports checks, because it may not invoke `restore`. So this asks for them first.
 
 use clap::Args;
+use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::restore::{Action, CheckStatus, ClusterList, Event};
 use serde_json::{Value, json};
 
 use crate::args::cluster_name;
@@ -16,11 +20,36 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
+    let warnings = check(&arguments.cluster, client).await;
     let event = json!({"clusters": arguments.cluster, "alert": false});
-    let audit = client.call(Function::Audit, event);
-    let what = "Checking the clusters and their backups";
-    let response: Value = client.during(what, audit).await?;
-    let text = response["text"].as_str().unwrap_or_default();
-    client.ui.result(&response, text);
+    let response: Value = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
+    client.ui.findings(&response, response["text"].as_str().unwrap_or_default());
+    warnings.iter().for_each(|warning| client.ui.warning(warning));
     Ok(Exit::NeedsAttention.when(response["worst"] == "critical"))
+}
+
+/// Checks the named clusters, or all. Returns a warning for each reason why the audit must use an earlier check.
+async fn check(named: &[ClusterName], client: &Client<'_>) -> Vec<String> {
+    let warning = |what: &str, failure: Failure| {
+        let reason = failure.message.lines().next().unwrap_or_default();
+        format!("{what} could not be checked now, so the audit shows the last stored check: {reason}")
+    };
+    let mut clusters = named.to_vec();
+    if clusters.is_empty() {
+        match client.call::<ClusterList>(Function::Restore, json!({"action": Action::List})).await {
+            Ok(list) => clusters = list.clusters,
+            Err(failure) => return vec![warning("The clusters", failure)],
+        }
+    }
+    let mut warnings = Vec::new();
+    for (number, cluster) in (1..).zip(&clusters) {
+        client.ui.begin(&format!("Checking {cluster} ({number} of {})", clusters.len()));
+        let checked = client.send::<CheckStatus>(&Event::new(Action::Check, cluster)).await;
+        client.ui.end_line(false);
+        // The audit says that, too.
+        if let Some(failure) = checked.err().filter(|failure| !failure.is(ErrorKind::ClusterNotFound)) {
+            warnings.push(warning(cluster.as_str(), failure));
+        }
+    }
+    warnings
 }

@@ -13,7 +13,7 @@ use crate::error::{Exit, Failure};
 pub struct Arguments {
     /// The name of the kops cluster. Without it, the clusters are listed
     #[arg(value_parser = cluster_name)]
-    cluster: Option<ClusterName>,
+    pub cluster: Option<ClusterName>,
     /// Show all backups, and not only the newest and one for each earlier day
     #[arg(long, requires = "cluster")]
     all: bool,

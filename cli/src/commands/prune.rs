@@ -149,10 +149,11 @@ async fn look(arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failur
     } else {
         select::choose(&mut catalog, &Selector::Latest).await.map(|choice| Some(choice.opened.backup))
     };
+    let health = catalog.health().await?;
 
     loop {
         let facts = Facts {
-            state: catalog.state(),
+            state: health.state().clone(),
             has_unfinished_restore,
             chosen: chosen.as_ref().ok().and_then(Option::as_ref),
             backups: &catalog.backups,

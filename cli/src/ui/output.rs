@@ -1,15 +1,17 @@
 //! Results on standard output: as text, JSON or YAML.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::shell::is_command;
 use etcd_backup_kubernetes::object::yaml;
+use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::Ui;
 use super::text::{fit, heading, is_unsafe};
+use super::{RED, Ui, YELLOW};
 use crate::args::Format;
 use crate::error::Failure;
 
@@ -25,6 +27,25 @@ impl Ui {
             Format::Json => print_data(&json(response)),
             Format::Yaml => print_data(yaml(response).trim_end_matches('\n')),
         }
+    }
+
+    /// Prints the result of an audit. On a terminal, each finding has a coloured heading, and is indented under it.
+    pub fn findings(&self, response: &impl Serialize, text: &str) {
+        if self.format != Format::Text || !io::stdout().is_terminal() {
+            return self.result(response, text);
+        }
+        let text = heading(text);
+        let paragraphs = text.split("\n\n").map(|paragraph| {
+            let (first, rest) = paragraph.split_once('\n').unwrap_or_default();
+            let style = match first.split_once("  ") {
+                Some(("CRITICAL", _)) => RED,
+                Some(("WARNING", _)) => YELLOW,
+                _ => return paragraph.to_owned(),
+            };
+            let indent = |line: &str| if is_command(line) { line.to_owned() } else { format!("  {line}") };
+            format!("{style}{first}{style:#}\n{}", rest.lines().map(indent).join("\n"))
+        });
+        print_text(&paragraphs.format("\n\n").to_string());
     }
 
     /// Prints Kubernetes objects as a `List`, one at a time. This is YAML unless JSON is asked for.

@@ -36,6 +36,11 @@ impl Ui {
         self.showing(what, moved, work).await
     }
 
+    /// Shows at once what is being done, until [`Self::end_line`].
+    pub fn begin(&self, what: &str) {
+        self.show(None, what, "");
+    }
+
     /// Like [`Self::during`], with a bar. `counts` returns how many items are done, and how many there are.
     pub async fn counting<T>(
         &self,

@@ -1,21 +1,33 @@
-//! Reads the resources of the account.
+//! Reads everything that the audit looks at. The whole account is listed at once, however many clusters it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_aws::control_plane::{self, ControlPlane};
 use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy};
-use etcd_backup_aws::{Aws, control_plane, ec2, locks};
+use etcd_backup_aws::sns::{self, Subscribers};
+use etcd_backup_aws::{Aws, ec2, locks, s3};
+use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, cluster_of, owner};
-use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
+use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, SnapshotSchedule, read_time};
-use etcd_backup_core::error::AwsError;
+use etcd_backup_core::error::{AwsError, Error};
+use etcd_backup_core::health::is_waiting;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::settings::Settings;
+use etcd_backup_core::state_store::StateStore;
 use etcd_backup_records::{Records, Remembered};
+use futures::future::join_all;
 use itertools::{Itertools, chain};
+use jiff::{SignedDuration, Timestamp};
+
+/// A deleted cluster is audited for this time after its last backup. Then it counts as deleted on purpose.
+pub const AUDITED_AFTER_DELETION: SignedDuration = SignedDuration::from_hours(4 * 24);
 
 #[derive(Debug, Default)]
 pub struct Account {
+    /// The clusters to audit. If it is empty, all are.
+    pub named: BTreeSet<ClusterName>,
     pub policies: Policies,
     /// Why the DLM policies are unknown.
     pub dlm_failure: Option<AwsError>,
@@ -23,21 +35,89 @@ pub struct Account {
     pub duplicate_tags: Vec<DuplicateTag>,
     /// The etcd volumes, all other volumes that DLM takes snapshots of, and those that restores created or replaced.
     pub volumes: Vec<Volume>,
-    /// The attached etcd volumes whose tags name no cluster, even if only some clusters are audited.
-    pub ownerless: Vec<Volume>,
     /// The snapshots of etcd volumes, and all other snapshots that DLM took.
     pub snapshots: Vec<Snapshot>,
     pub locks: Locks,
     /// Why the locks are unknown.
     pub locks_failure: Option<AwsError>,
-    /// The clusters that have autoscaling groups of control-plane nodes. Nothing else may be left of a lost one.
+    /// All clusters that have autoscaling groups of control-plane nodes. Nothing else may be left of a lost one.
     pub with_control_plane: BTreeSet<ClusterName>,
     /// The records of restores and checks, and what is known about backups.
     pub records: BTreeMap<ClusterName, Remembered>,
+    pub state_stores: BTreeMap<ClusterName, StateStore>,
+    /// The nodes of the clusters that lack an etcd volume, and what is attached to them.
+    pub control_planes: BTreeMap<ClusterName, Result<ControlPlane, AwsError>>,
+    /// Whether each bucket of the state stores keeps old versions of files.
+    pub versioning: BTreeMap<String, Result<bool, AwsError>>,
+    /// Who gets the alerts. `None` if that is unknown.
+    pub subscribers: Option<Subscribers>,
+}
+
+/// What the lists of the account have of one cluster.
+#[derive(Debug)]
+pub struct Listed<'a> {
+    pub etcd: Cluster<'a>,
+    /// Its volumes, also those without an etcd tag.
+    pub volumes: Vec<&'a Volume>,
+    pub has_groups: bool,
+}
+
+impl Listed<'_> {
+    /// Whether it has volumes or autoscaling groups, or has lost them in the last days.
+    pub fn exists(&self, now: Timestamp) -> bool {
+        !self.etcd.volumes.is_empty()
+            || self.has_groups
+            || self.volumes.iter().copied().any(shows_cluster)
+            || self.etcd.latest_snapshots().any(|last| now.duration_since(last.started) <= AUDITED_AFTER_DELETION)
+    }
+
+    /// Whether an etcd cluster or a member has no volume with its etcd tag.
+    fn lacks_volume(&self) -> bool {
+        let etcd = &self.etcd;
+        etcd.etcd_clusters().iter().any(|name| {
+            etcd.members.get(name).is_none_or(|members| members.iter().any(|key| !etcd.volumes.contains_key(key)))
+        })
+    }
+}
+
+/// Whether a volume shows that its cluster exists, even without an etcd tag, as in the middle of a restore.
+fn shows_cluster(volume: &Volume) -> bool {
+    is_waiting(volume) || volume.attachment.is_some() && owner(&volume.tags).is_some()
 }
 
 impl Account {
-    pub async fn read(aws: &Aws, settings: &Settings) -> Result<Self, AwsError> {
+    /// Reads the account for an audit of the `named` clusters, or of all.
+    pub async fn read(
+        aws: &Aws,
+        settings: &Settings,
+        named: &BTreeSet<ClusterName>,
+        now: Timestamp,
+    ) -> Result<Self, Error> {
+        let mut account = Self::list(aws, settings).await?;
+        if !named.is_empty() {
+            account.retain_clusters(named);
+        }
+        let mut clusters = account.clusters(now);
+        clusters.retain(|name, listed| !listed.etcd.is_off() && (listed.exists(now) || named.contains(name)));
+        let incomplete = clusters.iter().filter(|(_, listed)| listed.lacks_volume()).map(|(name, _)| name);
+        let (state_stores, control_planes) = tokio::join!(
+            join_all(clusters.keys().map(async |name| (name.clone(), state_store::read(aws, settings, name).await))),
+            join_all(incomplete.map(async |name| (name.clone(), control_plane::read(aws, name).await))),
+        );
+        account.state_stores = state_stores.into_iter().collect();
+        account.control_planes = control_planes.into_iter().collect();
+        let stores = account.state_stores.values().flat_map(|store| &store.found_in);
+        for store in stores.unique_by(|store| &store.bucket).collect_vec() {
+            account.versioning.insert(store.bucket.to_string(), s3::keeps_versions(aws, store).await);
+        }
+        if let Some(topic) = &settings.alert_topic_arn {
+            account.subscribers = sns::subscribers(aws, topic).await;
+        }
+        Ok(account)
+    }
+
+    /// Reads what isn't about a single cluster.
+    async fn list(aws: &Aws, settings: &Settings) -> Result<Self, Error> {
         let etcd = format!("{ETCD}*");
         // Without the policies, everything else can still be checked.
         let policies = dlm::policies(aws).await;
@@ -59,30 +139,47 @@ impl Account {
         let mut account = Self {
             policies,
             dlm_failure,
-            duplicate_tags: Vec::new(),
             volumes: volumes?,
-            ownerless: Vec::new(),
             snapshots: snapshots?,
             locks_failure: locks.as_ref().err().cloned(),
             locks: locks.unwrap_or_default(),
             with_control_plane: with_control_plane?,
             records: records?,
+            ..Self::default()
         };
         if let Some(policy) = account.working_policy() {
             account.duplicate_tags = dlm::duplicate_tags(&policy.details, &account.volumes);
         }
-        let is_ownerless = |volume: &&Volume| volume.attachment.is_some() && owner(&volume.tags).is_none();
-        account.ownerless = account.etcd_volumes().filter(is_ownerless).cloned().collect();
         Ok(account)
     }
 
     /// Removes all resources that don't belong to these clusters.
-    pub fn retain_clusters(&mut self, clusters: &BTreeSet<ClusterName>) {
-        let is_wanted = |tags: &Tags| belongs_to(tags).is_some_and(|cluster| clusters.contains(&cluster));
+    pub fn retain_clusters(&mut self, named: &BTreeSet<ClusterName>) {
+        let is_wanted = |tags: &Tags| belongs_to(tags).is_some_and(|cluster| named.contains(&cluster));
         self.volumes.retain(|volume| is_wanted(&volume.tags));
         self.snapshots.retain(|snapshot| is_wanted(&snapshot.tags));
-        self.with_control_plane.retain(|cluster| clusters.contains(cluster));
-        self.records.retain(|cluster, _| clusters.contains(cluster));
+        self.records.retain(|cluster, _| named.contains(cluster));
+        self.named = named.clone();
+    }
+
+    /// The named clusters, or else all that have left a trace in EC2. Snapshots from after `now` are left out.
+    pub fn clusters(&self, now: Timestamp) -> BTreeMap<ClusterName, Listed<'_>> {
+        let mut etcd = clusters(&self.volumes, self.snapshots.iter().filter(|snapshot| snapshot.started <= now));
+        let mut volumes = self.volumes.iter().into_group_map_by(|volume| belongs_to(&volume.tags));
+        let mut names = self.named.clone();
+        if names.is_empty() {
+            let shown = volumes.iter().filter(|(_, all)| all.iter().copied().any(shows_cluster));
+            names.extend(chain!(etcd.keys(), &self.with_control_plane, shown.flat_map(|(name, _)| name)).cloned());
+        }
+        let listed = |name: ClusterName| {
+            let listed = Listed {
+                etcd: etcd.remove(&name).unwrap_or_default(),
+                volumes: volumes.remove(&Some(name.clone())).unwrap_or_default(),
+                has_groups: self.with_control_plane.contains(&name),
+            };
+            (name, listed)
+        };
+        names.into_iter().map(listed).collect()
     }
 
     /// Our DLM policy, in whichever state it is.

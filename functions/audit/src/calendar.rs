@@ -16,11 +16,13 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use maud::{Markup, PreEscaped, html};
 
-use crate::checks::{runs_with_snapshot, symptoms};
-use crate::cluster::ClusterBackups;
-use crate::context::{Context, Unchecked};
+use crate::checks::{Results, runs_with_snapshot};
+use crate::cluster::AuditedCluster;
+use crate::context::Context;
 use crate::finding::Finding;
 use crate::summary::ClusterSummary;
+use crate::unchecked;
+use crate::verdict::Verdict;
 
 /// The documentation that the console shows to people who add the widget to a dashboard.
 pub const DOCUMENTATION: &str = "\
@@ -45,18 +47,16 @@ const PENDING: Look = ("pending", "…", "snapshot in progress");
 const DAMAGED: Look = ("bad", "✗", "damaged backup");
 const NONE: Look = ("soft", "·", "no snapshot");
 
-pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
+pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
+    let findings = &results.findings;
     // Each row shows its own, also if they have one cause.
-    let symptoms = symptoms(context);
-    let clusters = worst_first(context, &symptoms);
+    let clusters = worst_first(context, &results.symptoms);
     // The newest runs come first, so that they are visible in a narrow widget.
     let latest_run = context.daily.latest_run(context.now);
     let count = context.settings.daily.retain_count.min(RUNS_MAX);
     let runs = Vec::from_iter((0..count).map(|back| latest_run - context.daily.interval() * back));
-    let mut doubts = context.unchecked();
-    doubts.retain(Unchecked::leaves_doubt);
-    let is_down = |cluster: &ClusterBackups| cluster.exists(context.now) && cluster.state().is_down();
-    let is_sure = doubts.is_empty() && !context.clusters.values().any(is_down);
+    let doubts = unchecked::doubts(context, results);
+    let is_sure = doubts.is_empty() && !context.clusters.values().any(|cluster| cluster.health.state().is_down());
     html! {
         // The second class disables the console's own table styles.
         div.etcdb.cwdb-no-default-styles.dark[is_dark] {
@@ -66,7 +66,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
                 table {
                     (head(context, &runs))
                     @for (cluster, findings) in clusters.iter().take(CLUSTERS_MAX) {
-                        (cluster_rows(context, cluster, findings, &runs))
+                        (cluster_rows(context, cluster, results.verdicts[&cluster.name], findings, &runs))
                     }
                 }
             }
@@ -88,7 +88,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
                 @if findings.len() > FINDINGS_MAX {
                     li.soft { "… and " (findings.len() - FINDINGS_MAX) " more findings." }
                 }
-                @for doubt in doubts.iter().take(FINDINGS_MAX) { li.soft { (doubt.text(context)) } }
+                @for doubt in doubts.iter().take(FINDINGS_MAX) { li.soft { (doubt) } }
                 @if !findings.is_empty() { li.soft { "To see what to do:" br; code { (context.shell.audit(None)) } } }
             }
         }
@@ -97,7 +97,7 @@ pub fn html(context: &Context, findings: &[Finding], is_dark: bool) -> String {
 }
 
 /// The clusters that have volumes or findings, each with its findings.
-fn worst_first<'a>(context: &'a Context, symptoms: &'a [Finding]) -> Vec<(&'a ClusterBackups<'a>, Vec<&'a Finding>)> {
+fn worst_first<'a>(context: &'a Context, symptoms: &'a [Finding]) -> Vec<(&'a AuditedCluster<'a>, Vec<&'a Finding>)> {
     let mut of_cluster = symptoms.iter().into_group_map_by(|one| one.cluster.as_ref());
     let mut clusters = Vec::new();
     for cluster in context.clusters.values() {
@@ -133,20 +133,23 @@ fn kops_cell(backups: &[Backup], period: Range<Timestamp>) -> Markup {
     html! { td class={ "cell " (class) } title={ (count(made, "backup")) " by kops" } { (sign) } }
 }
 
-fn cluster_rows(context: &Context, cluster: &ClusterBackups, findings: &[&Finding], runs: &[Timestamp]) -> Markup {
-    let summary = ClusterSummary::new(context, cluster);
-    let etcd_clusters = cluster.etcd_clusters();
-    let main_first = etcd_clusters.iter().sorted_by_key(|name| !name.is_main());
-    let members = main_first.filter_map(|name| cluster.etcd.members.get(name));
-    let mut of_kops = cluster.backups(context.now);
+fn cluster_rows(
+    context: &Context,
+    cluster: &AuditedCluster,
+    verdict: Verdict,
+    findings: &[&Finding],
+    runs: &[Timestamp],
+) -> Markup {
+    let summary = ClusterSummary::new(cluster, verdict, context.now);
+    let mut of_kops = cluster.backups.clone();
     of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
         tbody {
             tr.cluster {
                 th colspan=(runs.len() + 3) {
                     b { (cluster.name) } " " (badge(findings.first().copied(), summary.restorable == Some(true) && summary.down.is_none())) " "
-                    (summary.status(context.now)) ". "
-                    span.soft { (summary.latest()) }
+                    (summary.line(context.now)) " "
+                    span.soft { (count(summary.backups, "backup")) }
                 }
             }
             @if !of_kops.is_empty() {
@@ -157,7 +160,7 @@ fn cluster_rows(context: &Context, cluster: &ClusterBackups, findings: &[&Findin
                     @for run in runs { (kops_cell(&of_kops, *run..*run + context.daily.interval())) }
                 }
             }
-            @for key in members.flatten() {
+            @for key in cluster.health.all_members().map(|member| &member.key) {
                 tr {
                     th { (key) }
                     td.note { (note(key, findings)) }
@@ -186,7 +189,7 @@ fn hourly_cell(context: &Context, schedule: &SnapshotSchedule, snapshots: &[&Sna
 }
 
 /// The cell for a member and a run of the main schedule.
-fn cell(context: &Context, cluster: &ClusterBackups, snapshots: &[&Snapshot], run: Timestamp) -> Markup {
+fn cell(context: &Context, cluster: &AuditedCluster, snapshots: &[&Snapshot], run: Timestamp) -> Markup {
     let period = run..run + context.daily.interval();
     let mut of_run = snapshots.iter().filter(|one| period.contains(&one.started));
     // The daily check usually reads an hourly snapshot, because that is newer.
@@ -200,7 +203,7 @@ fn cell(context: &Context, cluster: &ClusterBackups, snapshots: &[&Snapshot], ru
     html! { td class={ "cell " (class) } title=(title) { (sign) } }
 }
 
-fn look(cluster: &ClusterBackups, snapshot: &Snapshot) -> Look {
+fn look(cluster: &AuditedCluster, snapshot: &Snapshot) -> Look {
     match (snapshot.state, cluster.verification_of(snapshot)) {
         (SnapshotState::Pending, _) => PENDING,
         (_, Some(Verification::Damaged(_))) => DAMAGED,

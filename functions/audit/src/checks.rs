@@ -4,7 +4,7 @@
 //! `healthy` in `tests.rs`, and to `_configuration` in `tests/harness/fleet.py`.
 
 mod etcd;
-mod locks;
+pub mod locks;
 mod losses;
 mod policy;
 mod restores;
@@ -13,17 +13,54 @@ mod state_store;
 mod volumes;
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_core::ids::ClusterName;
 use itertools::chain;
 
 pub use self::snapshots::runs_with_snapshot;
-use crate::causes;
-use crate::context::{Context, Verdict};
-use crate::finding::{Finding, Severity};
+use crate::context::Context;
+use crate::finding::{self, Finding};
+use crate::verdict::{self, Verdict};
+
+/// What the checks have found.
+pub struct Results {
+    pub verdicts: BTreeMap<ClusterName, Verdict>,
+    /// All that is wrong with each volume and member, the worst first.
+    pub symptoms: Vec<Finding>,
+    /// One finding for each cause, the worst first. Clusters that can't be restored come before the others.
+    pub findings: Vec<Finding>,
+}
+
+pub fn run(context: &Context) -> Results {
+    let mut symptoms = all_checks(context);
+    symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
+    let blocked =
+        BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));
+    let mut verdicts = BTreeMap::new();
+    for (name, cluster) in &context.clusters {
+        let (verdict, finding) = verdict::judge(context, cluster, blocked.contains(name));
+        verdicts.insert(name.clone(), verdict);
+        symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
+    }
+    for finding in &mut symptoms {
+        state_store::hold_back_advice(context, finding);
+    }
+    symptoms.sort_by_cached_key(|finding| {
+        let is_other = finding.etcd_cluster.as_ref().is_some_and(|name| !name.is_main());
+        let place = (finding.cluster.clone(), is_other, finding.etcd_cluster.clone(), finding.member.clone());
+        (Reverse(finding.severity), finding.kind, place)
+    });
+    let mut findings = finding::join(&symptoms);
+    findings.sort_by_key(|finding| {
+        let is_refused = finding.all_clusters().any(|name| verdicts.get(name) == Some(&Verdict::No));
+        (Reverse(finding.severity), !is_refused, finding.kind)
+    });
+    Results { verdicts, symptoms, findings }
+}
 
 /// All checks, by what they look at. A finding gets its volume and its cluster here.
-fn run_all(context: &Context) -> Vec<Finding> {
+fn all_checks(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::from_iter(chain!(
         policy::policy_missing(context),
         policy::policy_unmanaged(context),
@@ -43,50 +80,20 @@ fn run_all(context: &Context) -> Vec<Finding> {
     for cluster in context.clusters.values() {
         let found = chain!(
             losses::volume_missing(context, cluster),
+            losses::volumes_detached(context, cluster),
             volumes::volume_duplicated(context, cluster),
             volumes::volume_untagged(context, cluster),
-            restores::down_by_restore(context, cluster),
+            restores::between_volumes(context, cluster),
             snapshots::snapshot_missing(context, cluster),
             snapshots::retention_wrong(context, cluster),
             locks::lock_failed(context, cluster),
-            state_store::state_store_unsafe(context, cluster),
+            state_store::nodes_cannot_boot(context, cluster),
+            state_store::state_store_unreadable(context, cluster),
+            state_store::backup_stores_unsafe(context, cluster),
             etcd::etcd_warning(context, cluster),
             restores::drill_failed(context, cluster),
         );
         findings.extend(found.map(|finding| finding.of_cluster(&cluster.name)));
     }
-    let critical = findings.iter().filter(|finding| finding.severity == Severity::Critical);
-    let critical = BTreeSet::from_iter(critical.filter_map(|finding| Some((finding.cluster.clone()?, finding.kind))));
-    for (name, cluster) in &context.clusters {
-        let found = restores::not_restorable(context, cluster, |kind| critical.contains(&(name.clone(), kind)));
-        findings.extend(found.map(|finding| finding.of_cluster(name)));
-    }
-    findings
-}
-
-/// One finding for each cause, the worst first. Clusters that can't be restored come before the others.
-pub fn findings(context: &Context) -> Vec<Finding> {
-    let mut findings = causes::one_for_each(symptoms(context));
-    findings.iter_mut().for_each(|finding| locks::add_long_lock(context, finding));
-    findings.sort_by_key(|finding| {
-        let is_refused =
-            matches!(finding.cluster.as_ref().and_then(|name| context.verdict(name)), Some(Verdict::No(_)));
-        (Reverse(finding.severity), !is_refused, finding.kind)
-    });
-    findings
-}
-
-/// All that is wrong with each volume and member of the audited clusters, the worst first.
-pub fn symptoms(context: &Context) -> Vec<Finding> {
-    let mut findings = run_all(context);
-    findings.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
-    for finding in &mut findings {
-        state_store::hold_back_advice(context, finding);
-    }
-    findings.sort_by_cached_key(|finding| {
-        let is_other = finding.etcd_cluster.as_ref().is_some_and(|name| !name.is_main());
-        let place = (finding.cluster.clone(), is_other, finding.etcd_cluster.clone(), finding.member.clone());
-        (Reverse(finding.severity), finding.kind, place)
-    });
     findings
 }

@@ -2,9 +2,14 @@
 
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::owner;
+use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
+use itertools::Itertools;
 use serde::Serialize;
 use smol_str::SmolStr;
+
+/// How many further places a finding names, and for how many it has the commands.
+const PLACES_MAX: usize = 10;
 
 /// How severe a finding is. The worst severity is the greatest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
@@ -76,18 +81,15 @@ pub struct Finding {
     pub volume_id: Option<VolumeId>,
     /// What is wrong. It must be clear without the other fields.
     pub message: String,
-    /// What to do. If several findings have the same text, the alert has it only once.
+    /// What to do: a sentence, and commands on lines of their own.
     #[serde(skip)]
     pub next_step: String,
     /// See [`Self::with_cause`].
     #[serde(skip)]
     pub cause: Option<String>,
-    /// The kind of the finding that explains this one, and takes it in.
+    /// Whether a restore would fail because of this, whatever the latest check has found.
     #[serde(skip)]
-    pub effect_of: Option<Kind>,
-    /// See [`Self::shared`].
-    #[serde(skip)]
-    pub shared_step: Option<String>,
+    pub is_obstacle: bool,
 }
 
 impl Finding {
@@ -104,8 +106,7 @@ impl Finding {
             message: message.into(),
             next_step: next_step.into(),
             cause: None,
-            effect_of: None,
-            shared_step: None,
+            is_obstacle: false,
         }
     }
 
@@ -118,23 +119,34 @@ impl Finding {
     pub fn title(&self) -> String {
         match (self.kind, self.severity) {
             (Kind::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
-            (Kind::StateStoreUnsafe, Severity::Warning) => "state store has no versioning".to_owned(),
+            (Kind::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
             (kind, _) => <&str>::from(kind).replace('_', " "),
         }
     }
 
-    /// Findings of one kind and cluster become one if they have the same cause.
+    /// Findings of one kind become one if they have the same cause. A cause names its cluster, unless several share it.
     pub fn with_cause(mut self, cause: impl Into<String>) -> Self {
         self.cause = Some(cause.into());
         self
     }
 
-    /// The cause isn't in the cluster. So findings of one kind and severity become one, across clusters.
-    ///
-    /// `step` is the command that each cluster needs. It is empty if one step helps all.
-    pub fn shared(mut self, cause: impl Into<String>, step: impl ToString) -> Self {
-        self.shared_step = Some(step.to_string());
-        self.with_cause(cause)
+    pub fn obstacle_if(mut self, is_obstacle: bool) -> Self {
+        self.is_obstacle = is_obstacle;
+        self
+    }
+
+    /// The clusters that it is about.
+    pub fn all_clusters(&self) -> impl Iterator<Item = &ClusterName> {
+        self.cluster.iter().chain(&self.clusters)
+    }
+
+    /// Where it is within its cluster: `main/a`.
+    fn place(&self) -> Option<String> {
+        match (&self.etcd_cluster, &self.member) {
+            (Some(etcd_cluster), Some(member)) => Some(format!("{etcd_cluster}/{member}")),
+            (Some(etcd_cluster), None) => Some(etcd_cluster.to_string()),
+            (None, _) => self.volume_id.as_ref().map(VolumeId::to_string),
+        }
     }
 
     pub fn of_cluster(mut self, cluster: &ClusterName) -> Self {
@@ -160,6 +172,50 @@ impl Finding {
             None => self,
         }
     }
+}
+
+/// Makes one finding of all that have the same kind and cause. The order stays.
+pub fn join(findings: &[Finding]) -> Vec<Finding> {
+    let mut same_cause = findings.iter().into_group_map_by(|finding| (finding.kind, &finding.cause));
+    let joined = findings.iter().filter_map(|finding| match finding.cause {
+        Some(_) => Some(with_places(&same_cause.remove(&(finding.kind, &finding.cause))?)),
+        None => Some(finding.clone()),
+    });
+    joined.collect()
+}
+
+/// The first finding, with a list of the other places, and the commands for all.
+fn with_places(all: &[&Finding]) -> Finding {
+    let first = all[0].clone();
+    let clusters = all.iter().filter_map(|finding| finding.cluster.clone()).unique().collect_vec();
+    let (others, joined) = if clusters.len() > 1 {
+        let others =
+            format!("{}: {}", count(clusters.len() - 1, "other cluster"), short_list(&clusters[1..], PLACES_MAX));
+        (others, Finding { cluster: None, clusters, etcd_cluster: None, ..first })
+    } else if all.len() > 1 {
+        let etcd_cluster = all.iter().map(|finding| finding.etcd_cluster.clone()).all_equal_value().unwrap_or_default();
+        (short_list(all[1..].iter().filter_map(|one| one.place()), PLACES_MAX), Finding { etcd_cluster, ..first })
+    } else {
+        return first;
+    };
+    let message = format!("{}\nThe same applies to {others}.", joined.message);
+    Finding { member: None, volume_id: None, message, next_step: next_steps(all), ..joined }
+}
+
+/// The next steps of several findings. Those with the same sentence have it once, above all their commands.
+fn next_steps(all: &[&Finding]) -> String {
+    let steps = all.iter().map(|finding| finding.next_step.as_str()).unique().collect_vec();
+    let mut lines = Vec::new();
+    let mut last_sentence = "";
+    for step in steps.iter().take(PLACES_MAX) {
+        let (sentence, commands) = step.split_once('\n').unwrap_or((step, ""));
+        lines.push(if sentence == last_sentence { commands } else { step });
+        last_sentence = sentence;
+    }
+    if steps.len() > PLACES_MAX {
+        lines.push("The next audit has the commands for the others.");
+    }
+    lines.join("\n")
 }
 
 /// `vol-0a (main/a of k8s.mycompany.tld)`

@@ -1,32 +1,35 @@
 //! `audit` checks whether every cluster could be restored, and sends an alert if not.
 //!
-//! It reads the resources of the account, checks them with the functions in `checks`, and publishes one alert.
+//! It reads the `account`, runs the `checks` on it, and publishes one alert. It doesn't plan a restore. The `verdict`
+//! reports the check that the function `restore` has recorded.
 
 mod account;
 mod calendar;
-mod causes;
 mod checks;
 mod cluster;
 mod context;
-mod deleted;
 mod finding;
 mod metrics;
 mod response;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod text;
+mod unchecked;
+mod verdict;
 
 use std::collections::BTreeSet;
 
 use account::Account;
-use context::{Context, Unchecked};
+use context::Context;
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::{Aws, sns};
-use etcd_backup_core::backup::{Request, Selector};
+use etcd_backup_core::backup::{BackupError, Request, Selector};
 use etcd_backup_core::error::{Error, read_event};
+use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::shell::{Shell, ShellCommand};
+use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 pub use response::Audit;
 use serde::{Deserialize, Serialize};
@@ -66,33 +69,17 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Ok(Response::Widget(calendar::DOCUMENTATION.to_owned()));
     }
     let event = read(&invocation.event)?;
-    let mut account = Account::read(&aws, &settings).await?;
-    let all_names = account.with_control_plane.iter().cloned().collect();
-    if !event.clusters.is_empty() {
-        account.retain_clusters(&event.clusters);
-    }
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let mut context = Context::new(&settings, &invocation.shell, now, &account);
-    for name in &event.clusters {
-        if let Err(error) = deleted::look_for(&aws, &mut context, name, &all_names).await {
-            let command = ShellCommand::new("etcd-backup restore").arg(name).words("--dry-run");
-            let request = Request { cluster: name, selector: Selector::Latest, command, shell: &invocation.shell };
-            return Err(error.error(&request));
-        }
-    }
-    context.read_more(&aws).await;
-    let again = |shell: &Shell| {
-        shell.with_place(event.clusters.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg))
-    };
-    context.unread.extend(invocation.shell.offer_local(again).map(Unchecked::CallersStateStore));
-    let findings = checks::findings(&context);
+    let account = Account::read(&aws, &settings, &event.clusters, now).await?;
+    let context = Context::new(&settings, &invocation.shell, now, &account);
+    event.clusters.iter().try_for_each(|name| check_name(&context, name))?;
+    let results = checks::run(&context);
     if let Some(widget) = event.widget {
-        let html = calendar::html(&context, &findings, widget["theme"] == "dark");
-        return Ok(Response::Widget(html));
+        return Ok(Response::Widget(calendar::html(&context, &results, widget["theme"] == "dark")));
     }
 
-    let (mut audit, alert) = Audit::new(&context, findings, &invocation);
+    let mut audit = Audit::new(&context, &results, &invocation.account);
     // An audit of another time is no news.
     if event.now.is_none() {
         // Only CloudWatch reads these lines. In the command, they would spoil its output.
@@ -103,11 +90,26 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         }
         let is_wanted = event.alert != Some(false) && !audit.findings.is_empty();
         if is_wanted && let Some(topic_arn) = &settings.alert_topic_arn {
-            sns::publish(&aws, topic_arn, &alert).await?;
+            sns::publish(&aws, topic_arn, &text::alert(&audit, &invocation)).await?;
             audit.alerted = true;
         }
     }
     Ok(Response::Audit(audit))
+}
+
+/// Fails if there is no trace of a cluster that the event names, or if it is in another Region.
+fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
+    let Some(cluster) = context.clusters.get(name).or(context.deleted.get(name)) else {
+        return Ok(());
+    };
+    let has_no_trace = !cluster.exists && cluster.etcd.snapshots.is_empty() && cluster.backups.is_empty();
+    if !has_no_trace && cluster.deletion().is_none_or(|deletion| deletion.other_region().is_none()) {
+        return Ok(());
+    }
+    let others = Truncated::from_iter(context.account.with_control_plane.iter().cloned());
+    let command = ShellCommand::new("etcd-backup audit").arg(name);
+    let request = Request { cluster: name, selector: Selector::Latest, command, shell: context.shell };
+    Err(BackupError::not_found(&cluster.state_store, others).error(&request))
 }
 
 fn read(event: &Value) -> Result<AuditEvent, Error> {

@@ -1,12 +1,15 @@
 //! What people want to know first about a cluster.
 
-use etcd_backup_core::format::{duration, utc};
-use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::format::utc;
+use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::cluster::ClusterBackups;
-use crate::context::{Context, Gap, Verdict};
+use crate::cluster::AuditedCluster;
+use crate::verdict::Verdict;
+
+/// The headings of [`ClusterSummary::row`].
+pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "BACKUPS", "LAST DRILL", "LOCKED UNTIL"];
 
 /// An item of `clusters` in the response.
 #[derive(Debug, Serialize)]
@@ -22,13 +25,8 @@ pub struct ClusterSummary {
     /// The latest end of a lock on a good snapshot.
     locked_until: Option<Timestamp>,
     #[serde(skip)]
-    gap: Option<Gap>,
-    /// Whether `backups` counts those of kops.
-    #[serde(skip)]
-    has_searched_kops: bool,
-    #[serde(skip)]
-    is_newest_unread: bool,
-    /// Its state as a sentence, if it exists and is down.
+    pub checked_at: Option<Timestamp>,
+    /// Its state as a sentence, if it is down because a restore is at work.
     #[serde(skip)]
     pub down: Option<String>,
 }
@@ -41,61 +39,61 @@ struct LastDrill {
 }
 
 impl ClusterSummary {
-    pub fn new(context: &Context, cluster: &ClusterBackups) -> Self {
-        let backups = cluster.backups(context.now);
-        let verdict = context.verdict(&cluster.name);
-        let state = cluster.state();
-        let unfinished = cluster.last_restore.filter(|restore| restore.is_unfinished());
+    pub fn new(cluster: &AuditedCluster, verdict: Verdict, now: Timestamp) -> Self {
+        let state = cluster.health.state();
+        let restore = cluster.last_restore().filter(|restore| restore.is_unfinished() && state.is_down());
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
-            backups: backups.len(),
-            latest_backup: backups.iter().map(|backup| backup.at).max(),
-            oldest_backup: backups.iter().map(|backup| backup.at).min(),
-            restorable: verdict.and_then(Verdict::is_restorable),
-            gap: if let Some(Verdict::Unknown(gap)) = verdict { Some(*gap) } else { None },
-            has_searched_kops: cluster.state_store.backup_store(&MAIN.into()).is_some(),
-            down: (state.is_down() && cluster.exists(context.now)).then(|| match unfinished {
-                Some(restore) => format!("{} The restore {} has begun.", state.text(), restore.id()),
-                None => state.text(),
-            }),
-            is_newest_unread: cluster.is_newest_unread(),
+            backups: cluster.backups.len(),
+            latest_backup: cluster.backups.first().map(|backup| backup.at),
+            oldest_backup: cluster.backups.last().map(|backup| backup.at),
+            restorable: verdict.is_restorable(),
             last_drill: cluster
                 .last_drill()
                 .map(|drill| LastDrill { at: drill.started_at, seconds: drill.drill_seconds() }),
-            locked_until: cluster.locked_until(context.now),
+            locked_until: cluster.locked_until(now),
+            checked_at: cluster.check().map(|check| check.began_at),
+            down: restore.map(|restore| format!("{} The restore {} has begun.", state.text(), restore.id())),
         }
     }
 
-    /// Whether the cluster can be restored, how much would be lost, and when the last drill was.
-    pub fn status(&self, now: Timestamp) -> String {
-        let age = |time| duration(now.duration_since(time));
-        let or_more = if self.is_newest_unread { " or more" } else { "" };
-        let restorable = match (self.restorable, self.latest_backup) {
-            (Some(true), Some(at)) => &format!("can be restored, which would lose the last {}{or_more}", age(at)),
-            (Some(true), None) => "can be restored",
-            (Some(false), _) => "can't be restored",
-            (None, _) if self.gap == Some(Gap::NoCheck) => "no recent check shows whether it can be restored",
-            (None, _) => "it is unknown whether it can be restored",
+    /// The cells of its row in the table, after its name.
+    pub fn row(&self, now: Timestamp) -> [String; 5] {
+        let restorable = self.restorable.map_or("unknown", |yes| if yes { "yes" } else { "NO" });
+        let drill = match &self.last_drill {
+            None => "never".to_owned(),
+            Some(LastDrill { seconds: None, .. }) => "FAILED".to_owned(),
+            Some(LastDrill { at, .. }) => ago(*at, now),
         };
-        let restorable = match self.locked_until {
-            Some(until) => &format!("{restorable}. A good snapshot is locked until {}", utc(until)),
-            None => restorable,
-        };
-        let Some(LastDrill { at, seconds }) = self.last_drill else {
-            return format!("{restorable}. No drill yet");
-        };
-        let result = if seconds.is_some() { "passed" } else { "failed" };
-        format!("{restorable}. The last drill {result} {} ago", age(at))
+        [
+            restorable.to_owned(),
+            self.latest_backup.map_or("none".to_owned(), |at| ago(at, now)),
+            self.backups.to_string(),
+            drill,
+            self.locked_until.map_or("-".to_owned(), |until| until.strftime("%F").to_string()),
+        ]
     }
 
-    /// `13 backups, the latest from 2026-11-22 06:04 UTC`
-    pub fn latest(&self) -> String {
-        match (self.backups, self.latest_backup) {
-            (_, None) if self.has_searched_kops => "no backup".to_owned(),
-            (_, None) => "no snapshot, and it is unknown whether kops has backups".to_owned(),
-            (1, Some(only)) => format!("1 backup, from {}", utc(only)),
-            (count, Some(latest)) => format!("{count} backups, the latest from {}", utc(latest)),
-        }
+    /// The same without a table: `restorable, checked 2026-11-22 07:00 UTC; newest backup 56 s ago; no drill yet`
+    pub fn line(&self, now: Timestamp) -> String {
+        let verdict = self.restorable.map_or("unknown", |yes| if yes { "restorable" } else { "NOT restorable" });
+        let checked = self.checked_at.map(|at| format!(", checked {}", utc(at))).unwrap_or_default();
+        let backup = self.latest_backup.map_or("no backup".to_owned(), |at| format!("newest backup {}", ago(at, now)));
+        let drill = self.last_drill.as_ref().map_or("no drill yet".to_owned(), |drill| {
+            format!("drill {} {}", if drill.seconds.is_some() { "passed" } else { "failed" }, ago(drill.at, now))
+        });
+        let lock = self.locked_until.map(|until| format!("; locked until {}", utc(until))).unwrap_or_default();
+        format!("{verdict}{checked}; {backup}; {drill}{lock}")
+    }
+}
+
+/// A short form that fits a column: `12 min ago`.
+fn ago(time: Timestamp, now: Timestamp) -> String {
+    match now.duration_since(time).as_secs().max(0) {
+        seconds @ ..120 => format!("{seconds} s ago"),
+        seconds @ ..7200 => format!("{} min ago", seconds / 60),
+        seconds @ ..172_800 => format!("{} h ago", seconds / 3600),
+        seconds => format!("{} days ago", seconds / 86_400),
     }
 }

@@ -20,10 +20,10 @@ use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::restore::{
-    Action, Check, Event as RestoreEvent, Locking, Obstacle, Plan, Problem, Restore, Stage, Warning,
+    Action, Check, DailyRun, Event as RestoreEvent, Obstacle, Plan, Problem, Restore, Stage, Warning,
 };
 use etcd_backup_core::shell::Shell;
-use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec};
+use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec, StateStore};
 use etcd_backup_records::Remembered;
 use insta::assert_snapshot;
 use jiff::SignedDuration;
@@ -99,11 +99,10 @@ fn healthy(members: &str) -> Account {
     let mut account =
         Account { policies: Policies { ours: vec![policy], others: vec![] }, snapshots, volumes, ..Account::default() };
     records(&mut account).verifications = known;
-    records(&mut account).checks.add(Check {
+    records(&mut account).check = Some(Check {
         event: RestoreEvent::new(Action::Plan, &"k8s".into()),
         began_at: time("22T07:00"),
         outcome: Ok(plan("22T07:00")),
-        locking: Locking::default(),
     });
     account
 }
@@ -204,7 +203,7 @@ fn audit(account: &Account, now: &str) -> Audit {
 }
 
 fn audit_in(context: &Context) -> Audit {
-    let audit = Audit::new(context, checks::findings(context), &invocation()).0;
+    let audit = Audit::new(context, &checks::run(context), "123456789012");
     truth::assert_consistent(&audit);
     audit
 }
@@ -238,7 +237,7 @@ fn text(members: &str, change: impl FnOnce(&mut Account)) -> String {
     let mut account = healthy(members);
     change(&mut account);
     let text = audit(&account, NOW).text;
-    text.splitn(3, "\n\n").nth(2).unwrap().to_owned()
+    text.split("\n\n").filter(|paragraph| paragraph.contains("\nMore: ")).collect::<Vec<_>>().join("\n\n")
 }
 
 fn volume_of<'a>(account: &'a mut Account, id: &str) -> &'a mut Volume {
@@ -462,7 +461,7 @@ fn another_policy_is_enough_if_there_are_volumes() {
 
 /// The latest check of the cluster.
 fn check(account: &mut Account) -> &mut Check {
-    records(account).checks.entries.last_mut().unwrap()
+    records(account).check.as_mut().unwrap()
 }
 
 fn has_no_backup(account: &mut Account) {
@@ -480,10 +479,10 @@ fn clusters_that_could_not_be_restored() {
     assert_snapshot!(severity(Problem::Backup(BackupError::NoBackup(Box::default()))), @"critical not_restorable");
     assert_snapshot!(severity(Problem::Backup(BackupError::Doubtful(doubtful.into()))), @"critical not_restorable");
     assert_snapshot!(severity(Problem::ControlPlane([Obstacle::NoGroup].into_iter().collect())), @"critical not_restorable");
-    assert_snapshot!(severity(Problem::CheckUnfinished), @"warning not_restorable");
+    assert_snapshot!(severity(Problem::Aws(AwsError::transient("ec2:DescribeVolumes", "throttled"))), @"warning not_restorable");
     assert_snapshot!(severity(Problem::CreationRefused(AwsError::permanent("ec2:CreateVolume", "denied"))), @"critical not_restorable");
-    // The audit sees that the cause is gone.
-    assert_snapshot!(severity(Problem::Duplicates(Default::default())), @"ok ");
+    // Only a new check shows that the cause is gone.
+    assert_snapshot!(severity(Problem::Duplicates(Default::default())), @"critical not_restorable");
 
     // A new cluster has no backup yet.
     assert_snapshot!(found(|account| {
@@ -491,16 +490,21 @@ fn clusters_that_could_not_be_restored() {
         account.snapshots.clear();
         account.volumes.iter_mut().for_each(|volume| volume.created = time("22T06:30"));
     }), @"");
-    // Somebody has solved the problem since, and made a plan.
-    assert_snapshot!(found(|account| {
-        has_no_backup(account);
-        records(account).plans.add(plan("22T07:10"));
-    }), @"");
+    // The daily run has begun after the check. It has crashed if its lease has run out.
+    let leased_until = |until: &str| {
+        found(|account| {
+            let run = DailyRun { began_at: time("22T07:10"), has_no_backup: false, kept: None, lock_failure: None };
+            records(account).daily_run.add(run);
+            records(account).daily_run.leased_until = Some(time(until));
+        })
+    };
+    assert_snapshot!(leased_until("22T07:31"), @"");
+    assert_snapshot!(leased_until("22T07:25"), @"not_restorable");
 
     let last_check = |at: &str| found(|account| check(account).began_at = time(at));
     assert_snapshot!(last_check("20T07:30"), @"");
     assert_snapshot!(last_check("20T07:29"), @"not_restorable");
-    assert_snapshot!(found(|account| records(account).checks.entries.clear()), @"not_restorable");
+    assert_snapshot!(found(|account| records(account).check = None), @"not_restorable");
 }
 
 #[test]
@@ -562,7 +566,7 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
         })
     };
     let one = faulty("b");
-    assert!(one.starts_with("WARNING etcd_warning: main/b of k8s has a faulty copy"), "{one}");
+    assert!(one.starts_with("WARNING  k8s  etcd_warning\nmain/b of k8s has a faulty copy"), "{one}");
     assert!(one.contains("delete-tags --region eu-west-2 --resources vol-main-b"), "{one}");
     let two = faulty("b,c");
     assert!(two.contains("The same applies to main/c.") && !two.contains("delete-tags"), "{two}");
@@ -580,13 +584,10 @@ fn with_kops(backups: &[(&str, Option<&Verification>)], main: &str, change: Chan
             records(&mut account).verifications.insert(BackupId::Kops(name.into()), verification.clone());
         }
     }
-    let settings = Settings::read(&|_| None).unwrap();
-    let mut context = Context::new(&settings, &SHELL, time(NOW), &account);
-    let store = &mut context.clusters.get_mut(&"k8s".into()).unwrap().state_store;
-    store.backup_stores.push(backup_store(files));
+    let store = add_backup_store(&mut account, files);
     store.spec = Spec::parse(&format!("spec: {{etcdClusters: [{{name: main, {main}}}]}}"));
     assert!(store.spec.is_some());
-    audit_in(&context)
+    audit(&account, NOW)
 }
 
 #[test]
@@ -721,7 +722,7 @@ fn clusters_can_be_left_out() {
         })
     };
     assert_eq!((off("vol").worst, off("vol").clusters.len()), ("ok", 0));
-    let note = "UTC\n\nk8s is not audited, because its volumes have the tag etcd-backup=off.";
+    let note = "\nk8s is not audited, because its volumes have the tag etcd-backup=off.";
     assert!(off("vol").text.ends_with(note));
     assert_eq!(off("vol-main").worst, "critical");
     // The cluster was deleted. Its last snapshots have the tag, too.
@@ -774,23 +775,22 @@ fn with_files(lost: &str, files: &[&str]) -> Vec<Finding> {
     for member in lost.split(',') {
         lose(&mut account, &[&format!("vol-main-{member}")]);
     }
-    let settings = Settings::read(&|_| None).unwrap();
-    let mut context = Context::new(&settings, &SHELL, time(NOW), &account);
-    let cluster = context.clusters.get_mut(&"k8s".into()).unwrap();
-    let files = files.iter().map(|file| (*file).to_owned());
-    cluster.state_store.backup_stores.push(backup_store(files.collect()));
-    checks::findings(&context)
+    add_backup_store(&mut account, files.iter().map(|file| (*file).to_owned()).collect());
+    audit(&account, NOW).findings
 }
 
-fn backup_store(files: BTreeSet<String>) -> BackupStore {
-    BackupStore {
+fn add_backup_store(account: &mut Account, files: BTreeSet<String>) -> &mut StateStore {
+    let store = account.state_stores.entry("k8s".into()).or_default();
+    store.backup_stores.push(BackupStore {
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),
         location: S3Prefix::parse("s3://store/k8s/backups/etcd/main").unwrap(),
         files,
         created_at: None,
+        backup_interval: None,
         expirations: BTreeMap::new(),
-    }
+    });
+    store
 }
 
 #[test]
@@ -813,7 +813,7 @@ fn old_backups_of_kops_do_not_hide_the_advice_to_restore() {
     let backup = "2026-11-20T07:15:00Z-000042/_etcd_backup.meta";
     let findings = with_files("a,b", &[backup, CREATED, SPEC]);
     assert_eq!(findings.len(), 1);
-    assert!(findings[0].next_step.contains("\nRestore the cluster."));
+    assert!(findings[0].next_step.starts_with("Restore the cluster."));
 }
 
 #[test]
@@ -869,239 +869,221 @@ fn snapshot_tag_wrong() {
 /// The advice depends on how many members are left.
 #[test]
 fn advice_on_lost_volumes() {
-    assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b"])), @r#"
-    CRITICAL volume_missing: main/b of k8s has no volume.
-
-    What to do:
-    1. Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:
+    assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b"])), @"
+    CRITICAL  k8s  volume_missing
+    main/b of k8s has no volume.
+    etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:
     kops update cluster --name k8s --yes
-    Then replace the control-plane node that had the lost volume. If there are several, wait until a new one is Ready before you terminate the next:
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
-    If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
-    etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
-    assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @r#"
-    CRITICAL volume_missing: main/b of k8s has no volume. The same applies to main/d.
-
-    What to do:
-    1. Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:
+    More: etcd-backup explain volume_missing
+    ");
+    assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @"
+    CRITICAL  k8s  volume_missing
+    main/b of k8s has no volume.
+    The same applies to main/d.
+    etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:
     kops update cluster --name k8s --yes
-    Then replace the control-plane node that had the lost volume. If there are several, wait until a new one is Ready before you terminate the next:
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-d
-    If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
+    More: etcd-backup explain volume_missing
+    ");
+    assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @"
+    CRITICAL  k8s  volume_missing
+    main/b of k8s has no volume, so etcd has lost its quorum.
+    The same applies to main/c, events/c.
+    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply. This shows the plan:
     etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
-    assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @r#"
-    CRITICAL volume_missing: main/b of k8s has no volume. The same applies to main/c, events/c. So etcd has lost its quorum, and the cluster is down.
-
-    What to do:
-    1. Lock the last backup for 90 days, so that neither DLM nor a person deletes it:
-    aws ec2 lock-snapshot --region eu-west-2 --snapshot-id snap-main-c-22-06-30 --lock-mode governance --lock-duration 90
-    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
+    More: etcd-backup explain volume_missing
+    ");
+    assert_snapshot!(text("a", |account| lose(account, &["vol-main"])), @"
+    CRITICAL  k8s  volume_missing
+    The etcd cluster main of k8s has no volumes.
+    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply. This shows the plan:
     etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
-    assert_snapshot!(text("a", |account| lose(account, &["vol-main"])), @r#"
-    CRITICAL volume_missing: The etcd cluster main of k8s has no volumes.
-
-    What to do:
-    1. Lock the last backup for 90 days, so that neither DLM nor a person deletes it:
-    aws ec2 lock-snapshot --region eu-west-2 --snapshot-id snap-main-a-22-06-30 --lock-mode governance --lock-duration 90
-    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
+    More: etcd-backup explain volume_missing
+    ");
+    assert_snapshot!(text("a,b,c", |account| { account.with_control_plane.insert("k8s".into()); lose(account, &["vol"]); }), @"
+    CRITICAL  k8s  volume_missing
+    k8s has no etcd volumes any more. It has 120 backups, the newest from 2026-11-22 06:30 UTC.
+    Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply. This shows the plan:
     etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
-    assert_snapshot!(text("a,b,c", |account| { account.with_control_plane.insert("k8s".into()); lose(account, &["vol"]); }), @r#"
-    CRITICAL volume_missing: k8s has no etcd volumes any more. It has 120 backups, the latest from 2026-11-22 06:30 UTC. The next daily check locks the last good snapshot for 90 days.
-
-    What to do:
-    1. Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply, because they would create blank volumes. First see what a restore would do:
-    etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
+    More: etcd-backup explain volume_missing
+    ");
     assert_snapshot!(text("a,b,c", |account| volume_of(account, "vol-main-b").state = VolumeState::Error), @r#"
-    CRITICAL volume_missing: vol-main-b, the volume of main/b of k8s, has failed.
-
-    What to do:
-    1. Remove the tags of vol-main-b, because kops takes it for a working volume:
+    CRITICAL  k8s  volume_missing
+    main/b of k8s has a failed volume.
+    kops takes a failed volume for a working one. Remove its tags, and audit again:
     aws ec2 delete-tags --region eu-west-2 --resources vol-main-b --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
-    Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other members:
-    kops update cluster --name k8s --yes
-    Then replace the control-plane node that had the lost volume. If there are several, wait until a new one is Ready before you terminate the next:
-    aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
-    If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the cluster:
-    etcd-backup restore k8s --dry-run --region eu-west-2
+    More: etcd-backup explain volume_missing
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         volume_of(account, "vol-main-b").attachment.as_mut().unwrap().delete_on_termination = true;
     }), @r#"
-    CRITICAL volume_would_be_deleted: EC2 deletes vol-main-b (main/b of k8s) together with its control-plane node i-b, for example when somebody replaces the control-plane node.
-
-    What to do:
-    1. Change that:
+    CRITICAL  k8s  volume_would_be_deleted
+    EC2 deletes vol-main-b (main/b of k8s) as soon as its control-plane node i-b is replaced.
+    Keep the volume:
     aws ec2 modify-instance-attribute --region eu-west-2 --instance-id i-b --block-device-mappings '[{"DeviceName":"/dev/xvdu","Ebs":{"DeleteOnTermination":false}}]'
+    More: etcd-backup explain volume_would_be_deleted
     "#);
 }
 
 #[test]
 fn advice_on_wrong_tags() {
     assert_snapshot!(text("a,b,c", |account| tag(account, "vol-main-a", CLUSTER, "k8s ")), @r#"
-    WARNING volume_tag_wrong: Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag KubernetesCluster is "k8s " instead of "k8s".
-
-    What to do:
-    1. Correct the volume's tags:
+    WARNING  k8s  volume_tag_wrong
+    Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag KubernetesCluster is "k8s " instead of "k8s".
+    Correct the volume's tags:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"KubernetesCluster","Value":"k8s"}]'
+    More: etcd-backup explain volume_tag_wrong
     "#);
     assert_snapshot!(text("a,b,c", |account| tag(account, "vol-main-a", "kubernetes.io/cluster/x", "owned")), @r#"
-    WARNING volume_tag_wrong: Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag kubernetes.io/cluster/x must not be there.
-
-    What to do:
-    1. Correct the volume's tags:
+    WARNING  k8s  volume_tag_wrong
+    Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag kubernetes.io/cluster/x must not be there.
+    Correct the volume's tags:
     aws ec2 delete-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"kubernetes.io/cluster/x"}]'
+    More: etcd-backup explain volume_tag_wrong
     "#);
     assert_snapshot!(text("a,b,c", |account| untag(account, "vol-main-a", ROLE_MASTER)), @r#"
-    CRITICAL volume_not_targeted: DLM takes no snapshots of vol-main-a (main/a of k8s), because it lacks the tag k8s.io/role/master=1.
-
-    What to do:
-    1. Add the tag again. If it vanishes again, look for DeleteTags calls in CloudTrail:
+    CRITICAL  k8s  volume_not_targeted
+    DLM takes no snapshots of vol-main-a (main/a of k8s), because it lacks the tag k8s.io/role/master=1.
+    Add the tag again:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"k8s.io/role/master","Value":"1"}]'
-    2. If a cluster has no backups on purpose, add the tag etcd-backup=off to its etcd volumes, with kops's cloudLabels.
+    More: etcd-backup explain volume_not_targeted
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         tag(account, "vol-main-a", "k8s.io/etcd/main", "a");
         untag(account, "vol-main-a", NAME);
     }), @r#"
-    WARNING volume_tag_wrong: Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag Name is missing, and the tag k8s.io/etcd/main is "a" instead of "a/a,b,c".
-
-    What to do:
-    1. Correct the volume's tags:
+    WARNING  k8s  volume_tag_wrong
+    Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag Name is missing, and the tag k8s.io/etcd/main is "a" instead of "a/a,b,c".
+    Correct the volume's tags:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"Name","Value":"a.etcd-main.k8s"},{"Key":"k8s.io/etcd/main","Value":"a/a,b,c"}]'
+    More: etcd-backup explain volume_tag_wrong
     "#);
     assert_snapshot!(text("a,b,c", add_copy), @r#"
-    CRITICAL volume_duplicated: main/a of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-copy (not attached, created 2026-11-22 07:00 UTC). Its control-plane node may attach any of them.
-
-    What to do:
-    1. Keep the volume of main/a with the right data, which is usually the attached one. If you keep another one, terminate the control-plane node afterwards.
+    CRITICAL  k8s  volume_duplicated
+    main/a of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-copy (not attached, created 2026-11-22 07:00 UTC). Its control-plane node may attach any of them.
+    Keep the one with the right data, which is usually the attached one.
     To keep vol-main-a:
     aws ec2 delete-tags --region eu-west-2 --resources vol-copy --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
     To keep vol-copy:
     aws ec2 delete-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
+    More: etcd-backup explain volume_duplicated
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         // DLM has copied the wrong tag to the snapshots.
         tag(account, "vol-main-a", "k8s.io/etcd/main", "a");
         remove_since(account, "vol-main-a", "22T06:00");
     }), @r#"
-    CRITICAL volume_tag_wrong: Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag k8s.io/etcd/main is "a" instead of "a/a,b,c". So main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
-
-    What to do:
-    1. Correct the volume's tags:
+    CRITICAL  k8s  volume_tag_wrong
+    Control-plane nodes or kops may not find vol-main-a (main/a of k8s): the tag k8s.io/etcd/main is "a" instead of "a/a,b,c". So main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC.
+    Correct the volume's tags:
     aws ec2 create-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"k8s.io/etcd/main","Value":"a/a,b,c"}]'
-    Take snapshots of k8s now:
-    etcd-backup backup k8s --region eu-west-2
+    More: etcd-backup explain volume_tag_wrong
     "#);
 }
 
 #[test]
 fn advice_on_backups() {
-    assert_snapshot!(text("a,b,c", |account| remove_since(account, "vol-main", "22T06:00")), @r#"
-    CRITICAL snapshot_missing: main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC. The same applies to main/b, main/c.
-
-    What to do:
-    1. Take snapshots of k8s now:
+    assert_snapshot!(text("a,b,c", |account| remove_since(account, "vol-main", "22T06:00")), @"
+    CRITICAL  k8s  snapshot_missing
+    main/a of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
+    The same applies to main/b, main/c.
+    Take snapshots now:
     etcd-backup backup k8s --region eu-west-2
-    Then find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:
-    aws dlm get-lifecycle-policy --region eu-west-2 --policy-id policy-1
-    2. If a cluster has no backups on purpose, add the tag etcd-backup=off to its etcd volumes, with kops's cloudLabels.
-    "#);
+    More: etcd-backup explain snapshot_missing
+    ");
     assert_snapshot!(text("a", |account| remove_before(account, "vol-main-a", HOURLY_SCHEDULE_NAME, "22T00:00")), @r#"
-    WARNING retention_wrong: 17 of the last 24 runs of the schedule "Hourly etcd snapshots" left no snapshot of vol-main-a (main/a of k8s).
-
-    What to do:
-    1. Look in CloudTrail for DeleteSnapshot calls of other people, and for errors of DLM's CreateSnapshot calls. The policy is policy-1.
+    WARNING  k8s  retention_wrong
+    17 of the last 24 runs of the schedule "Hourly etcd snapshots" left no snapshot of vol-main-a (main/a of k8s).
+    Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.
+    More: etcd-backup explain retention_wrong
     "#);
-    assert_snapshot!(text("a", has_no_backup), @r#"
-    CRITICAL not_restorable: k8s can't be restored: k8s has no good backup.
+    assert_snapshot!(text("a", has_no_backup), @"
+    CRITICAL  k8s  not_restorable
+    The check of 2026-11-22 07:00 UTC found that k8s can't be restored:
+    k8s has no good backup.
     Look for snapshots in other Regions and accounts, and in the Recycle Bin.
-
-    What to do:
-    1. The check of 2026-11-22 07:00 UTC found this. Solve it, and check it again:
-    etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
-    assert_snapshot!(text("a", |account| records(account).checks.entries.clear()), @r#"
-    WARNING not_restorable: Nobody has checked for two days whether k8s could be restored. The function restore does this once a day.
-
-    What to do:
-    1. Check it now. If that fails, the error says why:
-    etcd-backup restore k8s --dry-run --region eu-west-2
-    "#);
+    When that is solved, check again:
+    etcd-backup audit k8s --region eu-west-2
+    More: etcd-backup explain not_restorable
+    ");
+    assert_snapshot!(text("a", |account| records(account).check = None), @"
+    WARNING  k8s  not_restorable
+    k8s has no check of the last two days, although one is due each day.
+    Check it now:
+    etcd-backup audit k8s --region eu-west-2
+    More: etcd-backup explain not_restorable
+    ");
     assert_snapshot!(text("a,b,c", |account| metadata(account, "b").data_at = time("20T06:00")), @"
-    WARNING etcd_warning: main/b of k8s is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-20 06:00 UTC.
-
-    What to do:
-    1. Look at the log of etcd on the control-plane node i-b, /var/log/etcd.log. If you find no reason, replace the control-plane node. This deletes no volume:
+    WARNING  k8s  etcd_warning
+    main/b of k8s is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-20 06:00 UTC.
+    Replace its control-plane node. This deletes no volume:
     aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
+    More: etcd-backup explain etcd_warning
     ");
     // One tag is missing on six snapshots.
     assert_snapshot!(text("a,b,c", |account| tag_snapshots(account, "22T06:30", "SnapshotCreator", None)), @r#"
-    WARNING snapshot_tag_wrong: The tag SnapshotCreator is missing on the latest snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
-
-    What to do:
-    1. Tag the snapshots:
+    WARNING  k8s  snapshot_tag_wrong
+    The tag SnapshotCreator is missing on the latest snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
+    Tag the snapshots:
     aws ec2 create-tags --region eu-west-2 --resources snap-main-a-22-06-30 snap-events-a-22-06-30 snap-main-b-22-06-30 snap-events-b-22-06-30 snap-main-c-22-06-30 snap-events-c-22-06-30 --tags '[{"Key":"SnapshotCreator","Value":"DLM"}]'
+    More: etcd-backup explain snapshot_tag_wrong
     "#);
 }
 
 #[test]
 fn advice_on_policies_and_restores() {
     assert_snapshot!(text("a", |account| account.policies.ours.clear()), @r#"
-    CRITICAL policy_missing: The DLM policy "etcd data lifecycle policy" doesn't exist.
-
-    What to do:
-    1. Create or enable the DLM policy:
+    CRITICAL  policy_missing
+    Nothing takes snapshots of the etcd volumes, because Data Lifecycle Manager (DLM) has no policy "etcd data lifecycle policy".
+    Create it. If other volumes use the role dlm-lifecycle-role, first give the parameter RoleName another name:
     etcd-backup converge --yes --region eu-west-2
-    If other volumes already use the role dlm-lifecycle-role, first set the stack's parameter RoleName to a new name.
+    More: etcd-backup explain policy_missing
     "#);
     assert_snapshot!(text("a", |account| {
         account.policies.ours[0].state = "ERROR".to_owned();
         account.policies.ours[0].status_message = "The role can't be assumed.".to_owned();
-    }), @r#"
-    CRITICAL policy_missing: The DLM policy policy-1 takes no snapshots, because its state is ERROR. The role can't be assumed.
-
-    What to do:
-    1. Create or enable the DLM policy:
+    }), @"
+    CRITICAL  policy_missing
+    The DLM policy policy-1 takes no snapshots, because its state is ERROR. The role can't be assumed.
+    Enable the DLM policy:
     etcd-backup converge --yes --region eu-west-2
-    "#);
+    More: etcd-backup explain policy_missing
+    ");
     assert_snapshot!(text("a", |account| {
         account.policies.ours[0].tags.clear();
         let other = Policy { id: "policy-2".to_owned(), ..account.policies.ours[0].clone() };
         account.policies.ours.push(other);
-    }), @r#"
-    WARNING policy_unmanaged: converge doesn't manage the DLM policy policy-1 yet.
-    WARNING policy_unmanaged: There is another DLM policy for the etcd volumes: policy-2. policy-1 is enough.
-
-    What to do:
-    1. See what converge would change:
+    }), @"
+    WARNING  policy_unmanaged
+    converge doesn't manage the DLM policy policy-1 yet.
+    See what converge would change, and how to apply that:
     etcd-backup converge --region eu-west-2
-    Then let it manage the policy. If Terraform manages it, first remove it from Terraform's state:
-    etcd-backup converge --yes --region eu-west-2
-    2. If nobody needs policy-2, delete it. Its snapshots stay:
+    More: etcd-backup explain policy_unmanaged
+
+    WARNING  policy_unmanaged
+    There is another DLM policy for the etcd volumes: policy-2. policy-1 is enough.
+    If nobody needs policy-2, delete it. Its snapshots stay:
     aws dlm delete-lifecycle-policy --region eu-west-2 --policy-id policy-2
-    "#);
+    More: etcd-backup explain policy_unmanaged
+    ");
     assert_snapshot!(text("a", |account| {
         restored(account, &[(Stage::ReplacingControlPlane, "22T06:50")]);
         records(account).restores.entries[0].problem = Some(Problem::VolumesFailed([MemberKey::new("main", "a")].into(), [].into()));
-    }), @r#"
-    CRITICAL restore_unfinished: The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished. The new volumes of main/a or their snapshots have failed or no longer exist. The next attempt creates new ones.
-
-    What to do:
-    1. See how to finish the restore. Until then, nobody may run kops update cluster, kops reconcile cluster or terraform apply:
+    }), @"
+    CRITICAL  k8s  restore_unfinished
+    The restore r-1 of k8s began at 2026-11-22 06:50 UTC and is unfinished.
+    See how to finish the restore. Until then, nobody may run kops update cluster, kops reconcile cluster or terraform apply:
     etcd-backup status k8s --region eu-west-2
-    "#);
+    More: etcd-backup explain restore_unfinished
+    ");
 }
 
 #[test]
 fn the_text_names_what_is_no_finding() {
     let mut account = healthy("a");
-    account.records.entry("x".into()).or_default().is_incomplete = true;
+    account.records.entry("x".into()).or_default().are_restores_unreadable = true;
     let old = Volume { id: "vol-old".into(), ..volume("main", "a", "a") };
     account.snapshots.push(snapshot(&old, SCHEDULE_NAME, time("01T06:00")));
     account.snapshots.push(snapshot(&account.volumes[0], "Renamed", time("01T06:00")));
@@ -1112,21 +1094,23 @@ fn the_text_names_what_is_no_finding() {
     let audit = audit(&account, NOW);
     assert_eq!((audit.orphaned_snapshots.count, audit.orphaned_snapshots.gib), (3, 60));
     assert_snapshot!(audit.text, @"
-    OK: no findings in eu-west-2, account 123456789012, at 2026-11-22 07:30 UTC
+    OK: 1 cluster can be restored (eu-west-2, account 123456789012)
 
-    k8s: can be restored, which would lose the last 60 minutes. No drill yet
-      2 volumes, 44 backups from 2026-11-01 06:00 UTC to 2026-11-22 06:30 UTC
+    CLUSTER  RESTORABLE  NEWEST BACKUP  BACKUPS  LAST DRILL   LOCKED UNTIL
+    k8s      yes         60 min ago     44       never        -
+    Checked at 2026-11-22 07:00 UTC.
+
+    kops's backups weren't searched, and its control files weren't checked, because the stack doesn't know its state store. Set the parameter StateStore.
     A record of x can't be read, so findings may ignore its restores.
-    DLM will never delete 3 snapshots (at most 60 GiB) of volumes or schedules that are gone or replaced.
+
+    DLM will never delete 3 snapshots whose volume or schedule is gone. To see what can be deleted:
+    etcd-backup prune k8s --region eu-west-2 --dry-run
     ");
 }
 
 #[test]
 fn the_subject_says_how_bad_and_where() {
-    let subject = |change: Change| {
-        let text = audit_after(change).text;
-        text.split_once(", at 2026").unwrap().0.to_owned()
-    };
+    let subject = |change: Change| text::alert(&audit_after(change), &invocation()).subject;
     assert_snapshot!(subject(|account| remove_since(account, "vol", "22T06:00")), @"CRITICAL: snapshot missing for k8s in eu-west-2, account 123456789012");
     assert_snapshot!(subject(|account| {
         account.policies.ours[0].state = "DISABLED".to_owned();
@@ -1134,13 +1118,41 @@ fn the_subject_says_how_bad_and_where() {
     }), @"CRITICAL: 2 findings for k8s in eu-west-2, account 123456789012");
     // The words of a warning are mild, too.
     assert_snapshot!(subject(has_no_backup), @"CRITICAL: not restorable for k8s in eu-west-2, account 123456789012");
-    assert_snapshot!(subject(|account| records(account).checks.entries.clear()), @"WARNING: restore check needs attention for k8s in eu-west-2, account 123456789012");
+    assert_snapshot!(subject(|account| records(account).check = None), @"WARNING: restore check needs attention for k8s in eu-west-2, account 123456789012");
+}
+
+#[test]
+fn an_alert_has_the_findings_first_and_no_table() {
+    let audit = audit_after(|account| remove_since(account, "vol-main-b", "22T06:00"));
+    assert_snapshot!(text::alert(&audit, &invocation()).plain_text(), @"
+    CRITICAL  k8s  snapshot_missing
+    main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
+    Take snapshots now:
+    etcd-backup backup k8s --region eu-west-2
+    More: etcd-backup explain snapshot_missing
+
+    k8s: restorable, checked 2026-11-22 07:00 UTC; newest backup 60 min ago; no drill yet
+
+    kops's backups weren't searched, and its control files weren't checked, because the stack doesn't know its state store. Set the parameter StateStore.
+
+    Audited at 2026-11-22 07:30 UTC in eu-west-2, account 123456789012.
+    ");
+}
+
+#[test]
+fn the_table_fits_80_columns_whatever_the_name_is() {
+    for name in ["k8s", "dev.mycompany.tld", "k8s.eu-west-2.production.platform.mycompany.tld"] {
+        let mut account = healthy("a");
+        account.with_control_plane.insert(name.into());
+        let text = audit(&account, NOW).text;
+        let table = text.split("\n\n").nth(1).unwrap();
+        assert!(table.contains(name) && table.lines().all(|line| line.len() <= 80), "{table}");
+    }
 }
 
 /// The calendar with a line for each row of the table and each finding.
 fn calendar_as_text(context: &Context) -> String {
-    let findings = checks::findings(context);
-    let html = calendar::html(context, &findings, false);
+    let html = calendar::html(context, &checks::run(context), false);
     let rows = html.split("</style>").nth(1).unwrap();
     let text = ["</p>", "</tr>", "</li>"].iter().fold(rows.to_owned(), |rows, end| rows.replace(end, "\n<"));
     let text = text.split('<').map(|part| part.split_once('>').map_or(part, |(_, text)| text));
@@ -1167,7 +1179,7 @@ fn the_calendar() {
     assert_snapshot!(calendar_as_text(&context), @"
     critical Audited at 2026-11-22 07:30 UTC.
     hourly Nov 22 Nov 21 Nov 20 Nov 19 Nov 18 Nov 17 Nov 16 Nov 15 Nov 14 Nov 13 Nov 12 Nov 11 Nov 10 Nov 9
-    k8s critical can be restored, which would lose the last 60 minutes. No drill yet. 115 backups, the latest from 2026-11-22 06:30 UTC
+    k8s critical restorable, checked 2026-11-22 07:00 UTC; newest backup 60 min ago; no drill yet 115 backups
     main/a 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/b snapshot missing 24/24 · ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/c 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
@@ -1188,15 +1200,14 @@ fn the_calendar_has_a_row_for_the_backups_of_kops() {
     let damaged = Verification::Damaged("It is cut off.".to_owned());
     records(&mut account).verifications.insert(BackupId::Kops(name("19T12:00").into()), damaged);
     let settings = Settings::read(&|_| None).unwrap();
-    let mut context = Context::new(&settings, &SHELL, time(NOW), &account);
     // A day of the calendar begins at 06:00.
     let backups = ["22T06:00", "22T07:15", "21T05:59", "19T12:00", "18T12:00"];
     let files = backups.map(|at| format!("{}/_etcd_backup.meta", name(at)));
-    let store = &mut context.clusters.get_mut(&"k8s".into()).unwrap().state_store;
-    store.backup_stores.push(backup_store(files.into()));
+    add_backup_store(&mut account, files.into());
+    let context = Context::new(&settings, &SHELL, time(NOW), &account);
     let text = calendar_as_text(&context);
     assert_snapshot!(text.lines().nth(3).unwrap(), @"by kops ✓ · ✓ · ✓ · · · · · · · · ·");
-    assert!(calendar::html(&context, &[], false).contains("2 backups by kops"));
+    assert!(calendar::html(&context, &checks::run(&context), false).contains("2 backups by kops"));
 }
 
 #[test]

@@ -161,7 +161,7 @@ pub async fn drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>)
 
 /// Resumes a restore of a record, also after a problem. Does nothing if it is over, or if somebody else is at work.
 pub async fn resume(context: Context<'_>, record: Record<Restore>, id: &RestoreId) -> Result<Record<Restore>, Problem> {
-    if record.unfinished().map(Restore::id) != Some(id) || record.is_locked(Timestamp::now()) {
+    if record.unfinished().map(Restore::id) != Some(id) || record.is_leased(Timestamp::now()) {
         return Ok(record);
     }
     let key = record.key.clone();
@@ -224,7 +224,7 @@ pub async fn follow(
         if !record.find(id).is_some_and(Restore::is_running) || context.time_left() < LOOK_EVERY {
             return Ok(record);
         }
-        if record.is_locked(Timestamp::now()) {
+        if record.is_leased(Timestamp::now()) {
             sleep(LOOK_EVERY).await;
         } else {
             work(context, record, backup.take()).await?;

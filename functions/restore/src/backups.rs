@@ -234,11 +234,11 @@ fn taken_together(backups: &Backups) -> Vec<Run<'_>> {
 /// Takes a snapshot of each etcd volume, with the volume's tags.
 pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupList<TakenSnapshot>, Problem> {
     let Context { aws, settings, .. } = context;
-    let wanted = to_back_up(cluster, control_plane::volumes(aws, cluster).await?, settings);
+    let wanted = to_back_up(cluster, control_plane::read(aws, cluster).await?.volumes, settings);
     if wanted.is_empty() {
         // This fails if the name of the cluster is wrong.
-        return Err(match Catalog::new(aws, settings, cluster).await?.state() {
-            ClusterState::Deleted(deletion) if deletion.other_region().is_some() => Problem::Deleted(deletion),
+        return Err(match Catalog::new(aws, settings, cluster).await?.health().await?.state() {
+            ClusterState::Deleted(deletion) if deletion.other_region().is_some() => Problem::Deleted(deletion.clone()),
             _ => Problem::NothingToBackUp,
         });
     }

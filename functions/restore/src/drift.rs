@@ -4,16 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::{Aws, control_plane, ec2};
 use etcd_backup_core::cluster::Volume;
+use etcd_backup_core::cluster::tags::{CREATED_FOR, is_of_pod};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId, is_valid_name};
 use etcd_backup_core::restore::{Drift, MovedVolume};
 use etcd_backup_kubernetes::contents::Contents;
 use jiff::Timestamp;
-
-/// The beginning of the tags that name the claim and the PersistentVolume of a volume, with CSI and before it.
-const CREATED_FOR: &str = "kubernetes.io/created-for/";
-/// The CSI driver adds this tag even if it is told to leave those out.
-const CSI_VOLUME_NAME: &str = "CSIVolumeName";
 
 type PodVolumes<'a> = BTreeMap<VolumeId, PodVolume<'a>>;
 
@@ -52,7 +48,7 @@ pub async fn drift(
     let mut present = ec2::cluster_volumes(aws, cluster).await?;
     let created = present
         .iter()
-        .filter(|volume| is_of_pod(volume) && volume.created >= data_at && !before.contains_key(&volume.id));
+        .filter(|volume| is_of_pod(&volume.tags) && volume.created >= data_at && !before.contains_key(&volume.id));
     drift.created_volumes = created.map(|new| (new.id.clone(), claim(new))).collect();
     // A volume that somebody has made by hand lacks the tags of the cluster.
     let untagged = missing_in(&present, &before);
@@ -92,10 +88,6 @@ fn missing_in<'a>(present: &[Volume], before: &'a PodVolumes) -> BTreeSet<&'a Vo
 /// The id in `aws:///eu-west-2a/i-0a`.
 fn last_part(url: &str) -> &str {
     url.rsplit('/').next().unwrap_or(url)
-}
-
-fn is_of_pod(volume: &Volume) -> bool {
-    volume.tags.keys().any(|key| key.starts_with(CREATED_FOR) || key == CSI_VOLUME_NAME)
 }
 
 fn moved(before: &PodVolume, volume: Volume) -> Option<MovedVolume> {

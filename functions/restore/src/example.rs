@@ -17,7 +17,7 @@ use crate::inventory::Inventory;
 use crate::plan::{DataSource, Situation};
 
 pub const MEMBERS: [&str; 3] = ["a", "b", "c"];
-pub const NODE: ControlPlaneNode = ControlPlaneNode { is_terminating: false, runs_etcd: true };
+pub const NODE: ControlPlaneNode = ControlPlaneNode { is_terminating: false, runs_etcd: true, volumes: Vec::new() };
 
 /// A time such as `07:30` on the day of the example.
 pub fn time(at: &str) -> Timestamp {
@@ -125,6 +125,7 @@ pub fn cluster(etcd_clusters: &[&str]) -> Inventory {
         location: location.join(etcd),
         files: [CREATED.into(), SPEC.into(), kops_backup("05:45")].into(),
         created_at: None,
+        backup_interval: None,
         expirations: BTreeMap::new(),
     }));
     cluster

@@ -26,12 +26,8 @@ pub struct Inventory {
 impl Inventory {
     /// Reads the volumes and the control-plane nodes.
     pub async fn read(aws: &Aws, cluster: &ClusterName) -> Result<Self, AwsError> {
-        let (volumes, control_plane_nodes, groups) = tokio::try_join!(
-            control_plane::volumes(aws, cluster),
-            control_plane::nodes(aws, cluster),
-            control_plane::groups(aws, cluster),
-        )?;
-        Ok(Self { volumes, control_plane_nodes, groups, ..Self::default() })
+        let (found, groups) = tokio::try_join!(control_plane::read(aws, cluster), control_plane::groups(aws, cluster))?;
+        Ok(Self { volumes: found.volumes, control_plane_nodes: found.nodes, groups, ..Self::default() })
     }
 
     pub fn volume(&self, id: &VolumeId) -> Option<&Volume> {

@@ -1,6 +1,7 @@
 //! `restore` brings the etcd of a kops cluster back from a backup.
 //!
-//! `plan` makes a plan: it reads a backup and the cluster, and decides what to do. It changes nothing.
+//! `plan` makes a plan: it reads a backup and the cluster, and decides what to do. It changes nothing. The outcome of a
+//! plan without options is the cluster's check, which the audit reports.
 //! `apply` turns a plan into a restore, and takes its steps until it has ended.
 //!
 //! `schedule` runs every minute. It resumes restores that nobody works on, and checks each cluster once a day.
@@ -30,8 +31,8 @@ use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Action, BackupList, ClusterList, Event, Leftovers, ListedBackup, Outdated, Plan, Problem, Reason, Record, Restore,
-    Stage, Status, TakenSnapshot, Warning,
+    Action, BackupList, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated, Plan, Problem, Reason,
+    Record, Restore, Stage, Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -61,6 +62,8 @@ const RETRY: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_
 pub enum Response {
     /// About a plan, a restore or a drill.
     Status(Box<Status>),
+    /// The response of `check`.
+    Check(CheckStatus),
     /// The response of `list`.
     List(BackupList<ListedBackup>),
     /// The response of `list` without a cluster.
@@ -117,9 +120,13 @@ impl<'a> Context<'a> {
         if Timestamp::now() > began + PLAN_VALID_FOR {
             listed = Catalog::new(self.aws, self.settings, cluster).await;
         }
+        let unknown = |error| ClusterState::Unknown(Uncertainty::Aws(error));
         match listed {
-            Ok(catalog) => (catalog.state(), Inventory { volumes: catalog.volumes, ..Inventory::default() }),
-            Err(BackupError::Aws(error)) => (ClusterState::Unknown(Uncertainty::Aws(error)), Inventory::default()),
+            Ok(mut catalog) => {
+                let state = catalog.health().await.map_or_else(unknown, |health| health.state().clone());
+                (state, Inventory { volumes: catalog.volumes, ..Inventory::default() })
+            }
+            Err(BackupError::Aws(error)) => (unknown(error), Inventory::default()),
             Err(BackupError::ClusterNotFound(_, deletion)) => (ClusterState::Deleted(deletion), Inventory::default()),
             Err(_) => (ClusterState::Lost, Inventory::default()),
         }
@@ -193,6 +200,7 @@ async fn respond(context: Context<'_>, event: &Event) -> Result<Response, Proble
     let status = match (event.action, &event.restore_id) {
         (Action::List, _) => return Ok(Response::List(backups::list(context, event).await?)),
         (Action::Backup, _) => return Ok(Response::Taken(backups::take(context, cluster).await?)),
+        (Action::Check, _) => return Ok(Response::Check(check(context, event).await?)),
         (Action::Plan, _) => only_plan(context, event).await,
         (Action::Restore, None) => restore_if_lost(context, event).await,
         (Action::Restore, Some(id)) => restore_by_id(context, event, id).await,
@@ -201,30 +209,6 @@ async fn respond(context: Context<'_>, event: &Event) -> Result<Response, Proble
         (Action::Drill, _) => drill(context, event).await,
     };
     Ok(Response::Status(Box::new(status?)))
-}
-
-/// Makes the daily check of these clusters now, or of all if none is named. Without a stack, no schedule does that.
-///
-/// # Errors
-///
-/// If the clusters can't be listed, or the outcome can't be recorded. A problem of a cluster is such an outcome.
-pub async fn check_now(
-    aws: &Aws,
-    settings: &Settings,
-    invocation: &Invocation,
-    mut clusters: Vec<ClusterName>,
-) -> Result<(), Error> {
-    let context = Context::new(aws, settings, invocation);
-    if clusters.is_empty() {
-        clusters.extend(schedule::find_clusters(context).await?.into_keys());
-    }
-    for cluster in &clusters {
-        let checks = context.records.checks(cluster).await?;
-        let checked = schedule::check(context, checks).await;
-        let event = Event::new(Action::Plan, cluster);
-        checked.map_err(|problem| problem.error(&event, context.shell))?;
-    }
-    Ok(())
 }
 
 /// Notes that nobody works on the restore of a cluster any more, because the command was interrupted.
@@ -236,10 +220,15 @@ pub async fn pause(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> Res
     let records = Records::new(aws, settings);
     let mut restores = records.restores(cluster).await?;
     if restores.unfinished().is_some() {
-        restores.locked_until = Some(Timestamp::now());
+        restores.leased_until = Some(Timestamp::now());
         records.save(&mut restores).await?;
     }
     Ok(())
+}
+
+async fn check(context: Context<'_>, event: &Event) -> Result<CheckStatus, Problem> {
+    let (check, _) = plan::check(context, event).await?;
+    Ok(context.report(Action::Check).of_check(&check))
 }
 
 async fn only_plan(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
@@ -347,8 +336,6 @@ fn latest<'a>(restores: &'a Record<Restore>, plans: &'a Record<Plan>) -> Option<
 }
 
 /// The response about a restore or a drill. Unless somebody works on it, this looks at the cluster first.
-///
-/// One that is idle will never resume, so it is shown as it will end.
 async fn status_in(
     context: Context<'_>,
     event: &Event,
@@ -362,26 +349,30 @@ async fn status_in(
         return Ok(report.of_restore(record, &restore, None));
     }
     let (state, inventory) = context.look(&event.cluster).await;
-    // While etcd starts, only the cluster shows how it ends.
-    let is_open = restore.stage == Stage::StartingEtcd && matches!(state, ClusterState::Unknown(Uncertainty::Aws(_)));
-    if is_idle && !is_open {
-        match apply::idle_end(&restore, &inventory, &state) {
-            IdleEnd::Done => restore.finish_late(),
-            // It is shown as paused, because somebody must resume it for that step.
-            IdleEnd::DoneAfter(_) => restore.problem = None,
-            IdleEnd::Cancelled => {
-                restore.cancel(Reason::Idle, report.now);
-                restore.end(Leftovers::default(), None, report.now);
-            }
-        }
+    if is_idle {
+        foresee_end(&mut restore, &inventory, &state, report.now);
     }
-    let has_ended_untidily = is_idle || restore.stage == Stage::Cancelled && restore.has_touched_cluster;
-    let has_warning = restore.warnings.iter().any(|warning| matches!(warning, Warning::NotDeleted(..)));
-    if has_ended_untidily && restore.cancelled.is_some() && !has_warning && !restore.is_in_use(&state) {
+    let has_skipped_clean_up = restore.cancelled.is_some() && (is_idle || restore.has_touched_cluster);
+    if has_skipped_clean_up && !restore.has_leftovers() && !restore.is_in_use(&state) {
         let left = apply::leftovers(context.aws, &restore).await;
-        if !left.is_empty() {
-            restore.warnings.push(Warning::NotDeleted(left, None));
-        }
+        restore.warnings.extend((!left.is_empty()).then_some(Warning::NotDeleted(left, None)));
     }
     Ok(report.of_restore(record, &restore, Some(&state)))
+}
+
+/// An idle restore will never resume, so it is shown as it will end. This saves nothing.
+fn foresee_end(restore: &mut Restore, inventory: &Inventory, state: &ClusterState, now: Timestamp) {
+    // While etcd starts, only the cluster shows how it ends.
+    if restore.stage == Stage::StartingEtcd && matches!(state, ClusterState::Unknown(Uncertainty::Aws(_))) {
+        return;
+    }
+    match apply::idle_end(restore, inventory, state) {
+        IdleEnd::Done => restore.finish_late(),
+        // It is shown as paused, because somebody must resume it for that step.
+        IdleEnd::DoneAfter(_) => restore.problem = None,
+        IdleEnd::Cancelled => {
+            restore.cancel(Reason::Idle, now);
+            restore.end(Leftovers::default(), None, now);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Locks a good snapshot after each daily check. [`decide`] says which one, and for how long.
+//! Locks a good snapshot in each daily run. [`decide`] says which one, and for how long.
 
 mod decide;
 
@@ -6,54 +6,23 @@ use etcd_backup_aws::{Aws, dlm, locks};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
-use etcd_backup_core::dlm::SCHEDULE_NAME;
+use etcd_backup_core::dlm::{SCHEDULE_NAME, STARTED_WITHIN};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
-use etcd_backup_core::restore::{Kept, Locking, Problem};
+use etcd_backup_core::restore::{Kept, Problem};
 use jiff::Timestamp;
-use tokio::time::timeout;
 
-use self::decide::{Situation, Step};
+use self::decide::{LockStep, Lockable};
 use crate::Context;
 
-/// Locks the snapshot that is due, if any, and adds the outcome to the cluster's latest check.
+/// Locks the snapshot that is due, if any. Returns it if it is the last good one before a loss.
 ///
-/// # Errors
-///
-/// Only if the record can't be read or saved.
-pub async fn lock_and_record(context: Context<'_>, cluster: &ClusterName, has_groups: bool) -> Result<(), Problem> {
+/// `kept` is the last one that was.
+pub async fn lock(context: Context<'_>, cluster: &ClusterName, kept: Option<&Kept>) -> Result<Option<Kept>, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
-        return Ok(());
+        return Ok(None);
     };
-    let mut checks = context.records.checks(cluster).await?;
-    let Some(check) = checks.entries.last_mut() else {
-        return Ok(());
-    };
-    let before = check.locking.kept.clone();
-    let work = Box::pin(lock(context, cluster, has_groups, mode, before.as_ref()));
-    // The rest of the time is for a drill.
-    let outcome = timeout(context.time_left() / 2, work).await;
-    let too_slow = |_| Err(AwsError::transient("Locking", "the invocation had too little time left").into());
-    let locking = match outcome.unwrap_or_else(too_slow) {
-        Ok(kept) => Locking { kept: kept.or(before), failure: None },
-        Err(problem) => Locking { kept: before, failure: Some(problem) },
-    };
-    if locking != check.locking {
-        check.locking = locking;
-        context.save_with_retry(&checks).await?;
-    }
-    Ok(())
-}
-
-/// Returns the snapshot if it is the last good one before a loss.
-async fn lock(
-    context: Context<'_>,
-    cluster: &ClusterName,
-    has_groups: bool,
-    mode: LockMode,
-    kept: Option<&Kept>,
-) -> Result<Option<Kept>, Problem> {
     let aws = context.aws;
     let policies = dlm::policies(aws).await?;
     let Some(policy) = policies.ours.first().filter(|policy| policy.is_adopted()) else {
@@ -69,30 +38,32 @@ async fn lock(
         .filter(|one| one.tags.get(DLM_POLICY) == Some(&policy.id) && one.schedule() == Some(SCHEDULE_NAME))
         .map(|one| BackupId::Snapshot(one.id.clone()))
         .collect();
+    let latest_run = context.settings.daily.latest_run(Timestamp::now() - STARTED_WITHIN);
     loop {
         // A person may have locked a snapshot while the last one was read.
         let locks = locks::all(aws).await?;
-        let situation = Situation {
+        let lockable = Lockable {
             backups: &catalog.backups,
             daily: &daily,
             retention: policy.retention(SCHEDULE_NAME),
-            is_lost: has_groups && !catalog.has_volumes,
+            // A policy that was changed since may not have had that run.
+            latest_run: (policy.modified < latest_run).then_some(latest_run),
             locks: &locks,
             kept,
             mode,
             now: Timestamp::now(),
         };
         let keep = |snapshot| Kept { snapshot, at: Timestamp::now() };
-        match situation.next_step() {
-            Step::Read(backup) => {
+        match lockable.next_step() {
+            LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;
             }
-            Step::Lock { snapshot, mode, days } => {
+            LockStep::Lock { snapshot, mode, days } => {
                 set_lock(aws, &snapshot, mode, days, locks.get(&snapshot)).await?;
                 return Ok((days == LONG_LOCK_DAYS).then(|| keep(snapshot)));
             }
-            Step::AlreadyKept(snapshot) => return Ok(Some(keep(snapshot))),
-            Step::Nothing => return Ok(None),
+            LockStep::AlreadyKept(snapshot) => return Ok(Some(keep(snapshot))),
+            LockStep::Nothing => return Ok(None),
         }
     }
 }

@@ -16,10 +16,9 @@ use etcd_backup_aws::{Aws, dlm, ec2, kms};
 use etcd_backup_backups::select::{Choice, choose, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
-use etcd_backup_core::cluster::tags::owner;
-use etcd_backup_core::error::AwsError;
+use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, Data, Event, Locking, Plan, Problem, Warning};
+use etcd_backup_core::restore::{Check, Data, Event, Plan, Problem, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{SPEC, Spec, version};
 use itertools::Itertools;
@@ -36,43 +35,9 @@ const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
 
 /// Makes a plan, and keeps it in the record of plans, so that somebody can apply it.
 pub async fn make_and_keep(context: Context<'_>, event: &Event) -> Result<(Plan, Option<OpenBackup>), Problem> {
-    let began_at = Timestamp::now();
-    let made = make(context, event).await;
-    if let Err(problem) = &made
-        && let Err(error) = keep_refusal(context, event, began_at, problem).await
-    {
-        tracing::warn!("{error}");
-    }
-    let (plan, backup) = made?;
-    let keep = || async {
-        loop {
-            let mut plans = context.records.plans(&event.cluster).await?;
-            plans.entries.retain(|kept| kept.id != plan.id);
-            plans.add(plan.clone());
-            if context.records.save(&mut plans).await? {
-                return Ok::<_, Problem>(());
-            }
-        }
-    };
-    context.with_retry(keep).await?;
+    let (plan, backup) = make(context, event).await?;
+    context.with_retry(|| context.records.add_plan(&plan)).await?;
     Ok((plan, backup))
-}
-
-/// Tells the stack's audit about a refusal that overrules the daily check.
-async fn keep_refusal(
-    context: Context<'_>,
-    event: &Event,
-    began_at: Timestamp,
-    problem: &Problem,
-) -> Result<(), AwsError> {
-    let event = event.as_plan();
-    let is_like_check = problem.outage().is_none() && event.options().is_empty() && !context.settings.is_local();
-    if is_like_check && context.records.checks(&event.cluster).await?.latest().is_some() {
-        let mut refusals = context.records.refusals(&event.cluster).await?;
-        refusals.entries = vec![Check { event, began_at, outcome: Err(problem.clone()), locking: Locking::default() }];
-        context.records.save(&mut refusals).await?;
-    }
-    Ok(())
 }
 
 /// Makes a plan with the options of an event. Also returns the data of its backup, unless volumes are copied.
@@ -81,10 +46,29 @@ async fn keep_refusal(
 ///
 /// If anything that is known would prevent the restore.
 pub async fn make(context: Context<'_>, event: &Event) -> Result<(Plan, Option<OpenBackup>), Problem> {
+    let (check, backup) = check(context, event).await?;
+    Ok((check.outcome?, backup))
+}
+
+/// Like [`make`], but a refusal is an outcome. Without options, that outcome is recorded as the cluster's check.
+///
+/// # Errors
+///
+/// If there is no such cluster, or if the check can't be recorded.
+pub async fn check(context: Context<'_>, event: &Event) -> Result<(Check, Option<OpenBackup>), Problem> {
     let event = event.as_plan();
     let began_at = Timestamp::now();
     let attempt = || Box::pin(attempt(context, &event, began_at));
-    unless_asleep(context.with_retry(attempt)).await
+    let (outcome, backup) = match unless_asleep(context.with_retry(attempt)).await {
+        Ok((plan, backup)) => (Ok(plan), backup),
+        Err(problem) if problem.kind() == ErrorKind::ClusterNotFound => return Err(problem),
+        Err(problem) => (Err(problem), None),
+    };
+    let check = Check { event, began_at, outcome };
+    if check.event.options().is_empty() {
+        context.with_retry(|| context.records.set_check(&check)).await?;
+    }
+    Ok((check, backup))
 }
 
 async fn attempt(
@@ -99,8 +83,10 @@ async fn attempt(
     {
         return Err(error.clone().into());
     }
-    if let ClusterState::Deleted(deletion) = catalog.state() {
-        return Err(Problem::Deleted(deletion));
+    if !catalog.has_volumes
+        && let ClusterState::Deleted(deletion) = catalog.health().await?.state()
+    {
+        return Err(Problem::Deleted(deletion.clone()));
     }
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
@@ -115,9 +101,6 @@ async fn attempt(
     // The later state counts, because a copy only shows its encryption when it is completed.
     let snapshots = later.into_iter().chain(catalog.snapshots);
     inventory.snapshots = snapshots.unique_by(|snapshot| snapshot.id.clone()).collect();
-    let untagged =
-        catalog.volumes.into_iter().filter(|volume| volume.attachment.is_some() && owner(&volume.tags).is_none());
-    inventory.volumes = inventory.volumes.into_iter().chain(untagged).unique_by(|volume| volume.id.clone()).collect();
     inventory.state_store = catalog.state_store;
     let situation = Situation {
         event,

@@ -5,7 +5,8 @@ mod progress;
 mod summary;
 
 use etcd_backup_core::restore::{
-    Action, ChosenBackup, Event, MemberStatus, Plan, Problem, Record, Restore, Stage, Status, Warning,
+    Action, Check, CheckStatus, ChosenBackup, Event, MemberStatus, Plan, Problem, Record, Restore, Stage, Status,
+    Warning,
 };
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
@@ -50,6 +51,26 @@ impl Report<'_> {
         }
         status.next_event = Some(apply);
         status
+    }
+
+    /// The response about a check.
+    pub fn of_check(self, check: &Check) -> CheckStatus {
+        let cluster = &check.event.cluster;
+        let problem = check.problem(self.shell);
+        let text = match (&problem, check.is_restorable()) {
+            (None, _) => format!("{cluster} can be restored."),
+            (Some(problem), Some(_)) => format!("{cluster} can't be restored.\n{problem}"),
+            (Some(problem), None) => format!("The check of {cluster} has failed.\n{problem}"),
+        };
+        CheckStatus {
+            action: self.action,
+            cluster: cluster.clone(),
+            checked_at: check.began_at,
+            restorable: check.is_restorable(),
+            problem,
+            problem_type: check.outcome.as_ref().err().map(Problem::kind),
+            text,
+        }
     }
 
     /// The response about a restore or a drill of this record. `state` is only `None` while somebody works on it.
@@ -140,14 +161,14 @@ impl Report<'_> {
 
     /// Whether the schedule should have resumed a running restore by now, or the command that worked on it has ended.
     pub fn is_paused(self, record: &Record<Restore>, restore: &Restore) -> bool {
-        let locked_until = record.locked_until.unwrap_or_default();
-        let usual_gap = match (self.has_schedule, locked_until < restore.started_at) {
+        let leased_until = record.leased_until.unwrap_or_default();
+        let usual_gap = match (self.has_schedule, leased_until < restore.started_at) {
             (true, _) => 180,
-            // It has just begun, and its first step will lock the record.
+            // It has just begun, and its first step will lease the record.
             (false, true) => 30,
             (false, false) => 0,
         };
-        let is_left = self.now >= locked_until.max(restore.started_at) + SignedDuration::from_secs(usual_gap);
+        let is_left = self.now >= leased_until.max(restore.started_at) + SignedDuration::from_secs(usual_gap);
         is_left && restore.is_running() && !restore.is_drill
     }
 }

@@ -1,35 +1,33 @@
-//! What the function does every minute: it resumes restores that nobody works on, or else makes the checks that are
-//! due.
+//! What the function does every minute: it resumes restores that nobody works on, or else makes the daily runs that are
+//! due. A daily run checks a cluster, locks a snapshot, and sometimes goes on as a drill.
 //!
 //! One invocation never does both, because a check that crashes the process must not stop a restore.
 
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{control_plane, ec2};
-use etcd_backup_backups::{KEPT_BYTES_MAX, OpenBackup};
-use etcd_backup_core::backup::BackupError;
-use etcd_backup_core::cluster::clusters;
-use etcd_backup_core::cluster::tags::{ETCD, OFF};
-use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::error::AwsError;
+use etcd_backup_backups::KEPT_BYTES_MAX;
+use etcd_backup_core::cluster::tags::{ETCD, owner};
+use etcd_backup_core::cluster::{Cluster, Volume};
+use etcd_backup_core::dlm::{STARTED_WITHIN, SnapshotSchedule};
+use etcd_backup_core::error::{AwsError, Error, ErrorKind};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{Action, Check, Event, Locking, Plan, Problem, Record, Restore, Warning};
+use etcd_backup_core::restore::{Action, DailyRun, Event, Problem, Record, Restore};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use tokio::time::timeout;
 
 use crate::{Context, apply, locks, plan};
 
-/// DLM starts within an hour of each run. The audit, half an hour later, reports what the checks have found.
-const CHECKED_AFTER: SignedDuration = SignedDuration::from_hours(1);
-/// With less time than this, an invocation leaves a check to the next one.
-const CHECK_SECONDS_MIN: u64 = 10 * 60;
-/// A check is locked for at most as long as a Lambda function can run.
-const CHECK_MAX: SignedDuration = SignedDuration::from_mins(15);
+/// With less time than this, an invocation leaves a daily run to the next one.
+const RUN_SECONDS_MIN: u64 = 10 * 60;
+/// While the first drill waits for a first backup, the daily run is repeated after this time.
+const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 
 /// Handles an invocation by the schedule.
-pub async fn run(context: Context<'_>) -> Result<(), AwsError> {
+pub async fn run(context: Context<'_>) -> Result<(), Error> {
     let all = context.records.all().await?;
     let now = Timestamp::now();
     let work = |record: &Record<Restore>| record.needs_work(now).then(|| apply::work(context, record.clone(), None));
@@ -43,16 +41,13 @@ pub async fn run(context: Context<'_>) -> Result<(), AwsError> {
     }
     // One after the other, because each backup takes room on the disk.
     let nothing = Remembered::default();
-    for (index, (cluster, found)) in find_clusters(context).await?.iter().enumerate() {
+    for (index, (cluster, volumes)) in find_clusters(context).await?.iter().enumerate() {
         let remembered = all.get(cluster).unwrap_or(&nothing);
-        let has_time = index == 0 || context.time_left().as_secs() >= CHECK_SECONDS_MIN;
-        let with_drill = !found.is_off && is_drill_due(remembered, context.settings, now);
-        if has_time && is_check_due(remembered, found, with_drill, context.settings, now) {
-            let checks = context.records.checks(cluster).await?;
-            // Another invocation may have been faster.
-            if checks.version == remembered.checks.version {
-                log_failure(check_lock_and_drill(context, checks, found, with_drill).await);
-            }
+        let has_time = index == 0 || context.time_left().as_secs() >= RUN_SECONDS_MIN;
+        let is_off = Cluster::find(cluster, volumes, []).is_off();
+        let with_drill = !is_off && is_drill_due(remembered, context.settings, now);
+        if has_time && is_run_due(remembered, volumes, with_drill, context.settings, now) {
+            log_failure(daily_run(context, cluster, remembered, with_drill).await);
         }
     }
     Ok(())
@@ -64,121 +59,87 @@ fn log_failure(result: Result<(), Problem>) {
     }
 }
 
-/// What EC2 shows of a cluster that exists.
-#[derive(Default)]
-pub struct Found {
-    /// When the newest volume of `main` was created.
-    changed_at: Timestamp,
-    /// Whether somebody has switched its audit off.
-    is_off: bool,
-    /// Whether it has autoscaling groups of control-plane nodes.
-    has_groups: bool,
-}
-
-/// The clusters that have volumes of `main`, or autoscaling groups of control-plane nodes.
-///
-/// A lost cluster has only the latter.
-pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
+/// The clusters that exist, each with its volumes of `main`. A lost one only has autoscaling groups.
+pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Vec<Volume>>, AwsError> {
     let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
-    let (volumes, with_control_plane) =
+    let (volumes, with_groups) =
         tokio::try_join!(ec2::volumes(context.aws, etcd_tag), control_plane::clusters(context.aws))?;
-    let with_groups = |cluster| (cluster, Found { has_groups: true, ..Found::default() });
-    let mut found = BTreeMap::from_iter(with_control_plane.into_iter().map(with_groups));
-    for (cluster, etcd) in clusters(&volumes, []) {
-        let mut volumes = etcd.volumes.values().flatten();
-        let created = volumes.clone().map(|volume| volume.created);
-        let changed_at = created.max().unwrap_or_default();
-        let is_off = volumes.all(|volume| volume.tags.get(OFF).is_some_and(|value| value == "off"));
-        let has_groups = found.contains_key(&cluster);
-        found.insert(cluster, Found { changed_at, is_off, has_groups });
+    let mut clusters = BTreeMap::from_iter(with_groups.into_iter().map(|cluster| (cluster, Vec::new())));
+    for volume in volumes {
+        if let Some((cluster, _)) = owner(&volume.tags) {
+            clusters.entry(cluster).or_default().push(volume);
+        }
     }
-    Ok(found)
+    Ok(clusters)
 }
 
-/// A cluster is checked once a day after the daily snapshots, and as soon as `main` has new volumes.
-///
-/// While its first drill waits for a first backup, it is checked every hour.
-fn is_check_due(remembered: &Remembered, found: &Found, with_drill: bool, settings: &Settings, now: Timestamp) -> bool {
-    let restore = remembered.restores.latest();
-    if restore.is_some_and(Restore::is_running) || remembered.checks.is_locked(now) {
+/// A run is due once a day after DLM's snapshots, and as soon as `main` has new volumes.
+fn is_run_due(
+    remembered: &Remembered,
+    volumes: &[Volume],
+    with_drill: bool,
+    settings: &Settings,
+    now: Timestamp,
+) -> bool {
+    if remembered.restores.latest().is_some_and(Restore::is_running) || remembered.daily_run.is_leased(now) {
         return false;
     }
-    let Some(latest) = remembered.checks.latest() else {
+    let Some(last) = remembered.daily_run.latest() else {
         return true;
     };
     let once_a_day = SnapshotSchedule { interval_hours: 24, ..settings.daily };
-    let due_at = once_a_day.latest_run(now - CHECKED_AFTER) + CHECKED_AFTER;
-    let awaits_backup = with_drill
-        && remembered.drills.latest().is_none()
-        && matches!(latest.outcome, Err(Problem::Backup(BackupError::NoBackup(_))));
-    latest.began_at < due_at.max(found.changed_at) || awaits_backup && now >= latest.began_at + CHECKED_AFTER
+    let due_at = once_a_day.latest_run(now - STARTED_WITHIN) + STARTED_WITHIN;
+    let awaits_backup = with_drill && remembered.drills.latest().is_none() && last.has_no_backup;
+    last.began_at < due_at
+        || volumes.iter().any(|volume| last.began_at < volume.created)
+        || awaits_backup && now >= last.began_at + REPEATED_AFTER
 }
 
-/// The first check of a cluster is a drill, and then one in each interval.
-///
-/// Not if the last one has left something behind.
+/// The first run of a cluster has a drill, and then one in each interval. Not if the last has left something behind.
 fn is_drill_due(remembered: &Remembered, settings: &Settings, now: Timestamp) -> bool {
-    // The daily checks aren't exactly a day apart.
+    // The daily runs aren't exactly a day apart.
     let interval = SignedDuration::from_hours(i64::from(settings.drill_interval_days) * 24 - 1);
-    let allows_next = |drill: &Restore| {
-        let has_leftovers = drill.warnings.iter().any(|warning| matches!(warning, Warning::NotDeleted(..)));
-        !drill.is_unfinished() && !has_leftovers && now >= drill.started_at + interval
-    };
+    let allows_next =
+        |drill: &Restore| !drill.is_unfinished() && !drill.has_leftovers() && now >= drill.started_at + interval;
     settings.drill_interval_days > 0
         && remembered.restores.unfinished().is_none()
         && remembered.drills.latest().is_none_or(allows_next)
 }
 
-/// Checks a cluster, and locks a snapshot. Then the check's plan may continue as a drill.
-async fn check_lock_and_drill(
+async fn daily_run(
     context: Context<'_>,
-    checks: Record<Check>,
-    found: &Found,
+    cluster: &ClusterName,
+    remembered: &Remembered,
     with_drill: bool,
 ) -> Result<(), Problem> {
-    let cluster = checks.cluster();
-    let Checked::Here(mut planned) = check(context, checks).await? else {
+    let mut record = context.records.daily_run(cluster).await?;
+    let kept = record.latest().and_then(|last| last.kept.clone());
+    let mut run = DailyRun { began_at: Timestamp::now(), has_no_backup: false, kept, lock_failure: None };
+    // If this invocation crashes, the lease runs out. The audit reports that, and the run isn't repeated that day.
+    record.entries = vec![run.clone()];
+    record.leased_until = Some(context.deadline);
+    if record.version != remembered.daily_run.version || !context.records.save(&mut record).await? {
+        // Another invocation was faster.
         return Ok(());
-    };
-    if let Some((_, backup)) = &mut planned {
-        // The lock reads another backup, which needs room on the disk. A drill can open this one again.
-        backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
     }
-    if !found.is_off {
-        log_failure(locks::lock_and_record(context, &cluster, found.has_groups).await);
+
+    let (check, mut backup) = plan::check(context, &Event::new(Action::Plan, cluster)).await?;
+    let refusal = check.outcome.as_ref().err().map(Problem::kind);
+    run.has_no_backup = refusal == Some(ErrorKind::NoBackup);
+    // The lock reads another backup, which needs room on the disk. A drill can open this one again.
+    backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
+    // The rest of the time is for a drill.
+    match timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.kept.as_ref()))).await {
+        Ok(Ok(kept)) => run.kept = kept.or(run.kept),
+        // The check has the same problem, and reports it.
+        Ok(Err(problem)) if refusal == Some(problem.kind()) => {}
+        Ok(Err(problem)) => run.lock_failure = Some(problem.text(&check.event, context.shell)),
+        Err(_) => run.lock_failure = Some("The function had too little time left.".to_owned()),
     }
-    if with_drill && let Some((plan, backup)) = planned {
+    log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));
+
+    if with_drill && let Ok(plan) = check.outcome {
         apply::drill(context, plan, backup).await?;
     }
     Ok(())
-}
-
-/// Who has made a check.
-#[expect(clippy::large_enum_variant, reason = "there is only one at a time")]
-pub enum Checked {
-    /// This invocation. It has the plan and its data, unless there was a problem.
-    Here(Option<(Plan, Option<OpenBackup>)>),
-    /// Another invocation was faster.
-    Elsewhere,
-}
-
-/// Makes a plan, and records the outcome as the cluster's check.
-pub async fn check(context: Context<'_>, mut checks: Record<Check>) -> Result<Checked, Problem> {
-    let cluster = &checks.cluster();
-    let began_at = Timestamp::now();
-    // If this invocation crashes, the check counts as failed when the lock ends. Until then, the one before it counts.
-    checks.entries = Vec::from_iter(checks.entries.pop());
-    let event = Event::new(Action::Plan, cluster);
-    let locking = Locking { kept: checks.latest().and_then(|last| last.locking.kept.clone()), failure: None };
-    let check = |outcome| Check { event: event.clone(), began_at, outcome, locking: locking.clone() };
-    checks.entries.push(check(Err(Problem::CheckUnfinished)));
-    checks.locked_until = Some(context.deadline.min(began_at + CHECK_MAX));
-    if !context.records.save(&mut checks).await? {
-        return Ok(Checked::Elsewhere);
-    }
-    let planned = plan::make(context, &event).await;
-    checks.entries = vec![check(planned.as_ref().map(|(plan, _)| plan.clone()).map_err(Problem::clone))];
-    checks.locked_until = None;
-    context.save_with_retry(&checks).await?;
-    Ok(Checked::Here(planned.ok()))
 }

@@ -8,7 +8,7 @@ use aws_sdk_ec2::types::{ImageState, InstanceAttributeName, InstanceStateName};
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER, owner};
 use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, InstanceId};
+use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
 
 use crate::Aws;
 use crate::ec2::{self, has_tag, has_tag_key, sdk_filter};
@@ -20,27 +20,32 @@ const ROLE_NODE: &str = "k8s.io/role/node";
 const DESCRIBE_GROUPS: &str = "autoscaling:DescribeAutoScalingGroups";
 const TERMINATE: &str = "ec2:TerminateInstances";
 
-/// The cluster's control-plane nodes that aren't terminated yet.
-pub async fn nodes(aws: &Aws, cluster: &ClusterName) -> Result<BTreeMap<InstanceId, ControlPlaneNode>, AwsError> {
-    let roles = [ROLE_MASTER, ROLE_CONTROL_PLANE, ROLE_API_SERVER];
-    instances(aws, cluster, has_tag_key(roles)).await
+/// A cluster's control-plane nodes that aren't terminated yet, and its volumes.
+#[derive(Debug, Default)]
+pub struct ControlPlane {
+    pub nodes: BTreeMap<InstanceId, ControlPlaneNode>,
+    /// They include all that the nodes have attached, because a running etcd doesn't need the tags of its volume.
+    pub volumes: Vec<Volume>,
 }
 
-/// The volumes of a cluster, and the etcd volumes that have lost its tags.
-///
-/// Those still have the `Name` of a member, or one of its control-plane nodes has attached them. A running etcd doesn't
-/// need the tags, so the cluster would seem lost while it works.
+/// Reads the control-plane nodes and the volumes of a cluster.
+pub async fn read(aws: &Aws, cluster: &ClusterName) -> Result<ControlPlane, AwsError> {
+    let has_role = has_tag_key([ROLE_MASTER, ROLE_CONTROL_PLANE, ROLE_API_SERVER]);
+    let (mut volumes, nodes) = tokio::try_join!(volumes(aws, cluster), instances(aws, cluster, has_role))?;
+    let attached = nodes.values().flat_map(|node| &node.volumes);
+    let unlisted = attached.filter(|id| volumes.iter().all(|volume| volume.id != **id)).collect();
+    volumes.extend(ec2::volumes_by_id(aws, &unlisted).await?);
+    Ok(ControlPlane { nodes, volumes })
+}
+
+/// The volumes that have a tag of a cluster, and the etcd volumes that only have the `Name` of one of its members.
 pub async fn volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Volume>, AwsError> {
     let any_etcd_tag = has_tag_key([format!("{ETCD}*").as_str()]);
     let (mut volumes, mut others) =
         tokio::try_join!(ec2::cluster_volumes(aws, cluster), ec2::volumes(aws, any_etcd_tag))?;
+    others.retain(|other| owner(&other.tags).is_some_and(|(owner, _)| owner == *cluster));
     others.retain(|other| volumes.iter().all(|volume| volume.id != other.id));
-    let needs_nodes = others.iter().any(|other| other.attachment.is_some() && owner(&other.tags).is_none());
-    let nodes = if needs_nodes { nodes(aws, cluster).await? } else { BTreeMap::new() };
-    volumes.extend(others.into_iter().filter(|other| match owner(&other.tags) {
-        Some((owner, _)) => owner == *cluster,
-        None => other.attachment.as_ref().is_some_and(|attachment| nodes.contains_key(&attachment.instance)),
-    }));
+    volumes.append(&mut others);
     Ok(volumes)
 }
 
@@ -78,7 +83,8 @@ async fn instances(
                 .iter()
                 .filter_map(|tag| tag.key())
                 .any(|key| [ROLE_MASTER, ROLE_CONTROL_PLANE].contains(&key));
-            let node = ControlPlaneNode { is_terminating, runs_etcd };
+            let volumes = instance.block_device_mappings().iter().filter_map(|device| device.ebs()?.volume_id());
+            let node = ControlPlaneNode { is_terminating, runs_etcd, volumes: volumes.map(VolumeId::from).collect() };
             nodes.insert(id.into(), node);
         }
     }

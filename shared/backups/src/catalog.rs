@@ -7,14 +7,14 @@ use etcd_backup_aws::{Aws, control_plane, ec2};
 use etcd_backup_core::backup::{
     Backup, BackupError, BackupMetadata, Backups, Next, NoReplay, SmallDisk, Source, Verification,
 };
-use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER, owner};
+use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
+use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, MAIN, MemberKey, SnapshotId};
 use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_kubernetes::key::is_restored;
 use etcd_backup_records::Records;
@@ -58,8 +58,6 @@ pub struct Catalog<'a> {
     pub last_restore: Option<Restore>,
     /// Whether `main` still has a volume.
     pub has_volumes: bool,
-    /// Whether it has an autoscaling group of control-plane nodes. That is assumed if it has volumes, or AWS doesn't tell.
-    has_groups: bool,
     /// All volumes of the cluster.
     pub volumes: Vec<Volume>,
     /// The snapshots of its etcd volumes.
@@ -84,7 +82,7 @@ impl<'a> Catalog<'a> {
             records.restores(cluster),
             state_store::read(aws, settings, cluster),
         );
-        let mut volumes = volumes?;
+        let volumes = volumes?;
         let mut snapshots = snapshots?;
         let etcd = Cluster::find(cluster, &volumes, &snapshots);
         let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
@@ -103,11 +101,6 @@ impl<'a> Catalog<'a> {
                 return Err(BackupError::not_found(&state_store, with_control_plane.into_iter().collect()));
             }
         }
-        if !has_volumes {
-            volumes.extend(untagged_sources(aws, &backups, &volumes).await?);
-        }
-        let has_groups = has_volumes
-            || control_plane::groups(aws, cluster).await.ok().is_none_or(|all| all.iter().any(|group| group.runs_etcd));
         Ok(Self {
             aws,
             records,
@@ -119,7 +112,6 @@ impl<'a> Catalog<'a> {
             rollbacks: snapshots.iter().filter(|one| is_rollback_of_main(one)).map(Backup::of_snapshot).collect(),
             last_restore: done.next_back().cloned(),
             has_volumes,
-            has_groups,
             volumes,
             backups,
             snapshots,
@@ -127,16 +119,21 @@ impl<'a> Catalog<'a> {
         })
     }
 
-    /// The state of the cluster when it was listed, with all that has been read since.
-    pub fn state(&self) -> ClusterState {
-        ClusterState::of(
-            &self.cluster,
-            &self.volumes,
-            self.has_groups,
-            &self.state_store,
-            &self.backups,
-            Timestamp::now(),
-        )
+    /// Looks at the volumes and the control plane as they are now, with all that is known about the backups.
+    pub async fn health(&mut self) -> Result<Health, AwsError> {
+        let (aws, name) = (self.aws, &self.cluster);
+        let (found, groups) = tokio::try_join!(control_plane::read(aws, name), control_plane::groups(aws, name))?;
+        self.volumes = found.volumes;
+        Ok(Health::of(&Observation {
+            name,
+            volumes: self.volumes.iter().collect(),
+            etcd: &Cluster::find(name, &self.volumes, &self.snapshots),
+            nodes: &found.nodes,
+            has_groups: groups.iter().any(|group| group.runs_etcd),
+            state_store: &self.state_store,
+            backups: &self.backups,
+            now: Timestamp::now(),
+        }))
     }
 
     /// Reads backups until it is clear which of the allowed ones has the newest data. Returns the allowed ones.
@@ -363,16 +360,6 @@ impl<'a> Catalog<'a> {
             state_store: self.state_store.found_in.first().map(ToString::to_string),
         }))
     }
-}
-
-/// The volumes of which snapshots were taken, and which still exist but have lost all tags by which they are listed.
-async fn untagged_sources(aws: &Aws, backups: &Backups, listed: &[Volume]) -> Result<Vec<Volume>, AwsError> {
-    let sources = backups.all.iter().filter_map(|backup| match &backup.source {
-        Source::Volume(id) if listed.iter().all(|volume| volume.id != *id) => Some(id),
-        _ => None,
-    });
-    let found = ec2::volumes_by_id(aws, &sources.collect()).await?;
-    Ok(found.into_iter().filter(|volume| owner(&volume.tags).is_none()).collect())
 }
 
 fn is_rollback_of_main(snapshot: &Snapshot) -> bool {

@@ -12,6 +12,7 @@ use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_kubernetes::selection::Selection;
+use etcd_backup_records::RecordsError;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{Catalog, is_from_before};
@@ -278,9 +279,10 @@ pub async fn rollback(catalog: &Catalog<'_>, id: &RestoreId) -> Result<Vec<Snaps
     if !usable.is_empty() {
         return Ok(usable);
     }
-    match catalog.records.restores(&catalog.cluster).await?.find(id) {
-        Some(_) => Err(BackupError::NoRollback(id.clone())),
-        None => Err(BackupError::UnknownRestore(id.clone())),
+    match catalog.records.restores(&catalog.cluster).await {
+        Ok(restores) if restores.find(id).is_none() => Err(BackupError::UnknownRestore(id.clone())),
+        Err(RecordsError::Aws(error)) => Err(error.into()),
+        _ => Err(BackupError::NoRollback(id.clone())),
     }
 }
 

@@ -60,7 +60,7 @@ async fn read_one(
 
     let (locations, elsewhere) = locations(&home, spec.as_ref(), settings);
     warnings.extend(elsewhere);
-    let read = |(name, location)| read_backup_store(aws, cluster, name, location);
+    let read = |(name, location)| read_backup_store(aws, cluster, spec.as_ref(), name, location);
     let backup_stores = try_join_all(locations.into_iter().map(read)).await?;
     let (backup_stores, mut archived): (Vec<_>, Vec<_>) = backup_stores.into_iter().unzip();
     if let Ok(keys) = &keys {
@@ -140,6 +140,7 @@ fn archived_in(
 async fn read_backup_store(
     aws: &Aws,
     cluster: &ClusterName,
+    spec: Option<&Spec>,
     etcd_cluster: EtcdClusterName,
     location: S3Prefix,
 ) -> Result<(BackupStore, Vec<(S3Prefix, String)>), AwsError> {
@@ -155,7 +156,9 @@ async fn read_backup_store(
             expirations.insert(file.to_owned(), header);
         }
     }
-    let store = BackupStore { cluster: cluster.clone(), etcd_cluster, location, files, created_at, expirations };
+    let backup_interval = spec.and_then(|spec| spec.etcd_cluster(&etcd_cluster)?.backup_interval());
+    let cluster = cluster.clone();
+    let store = BackupStore { cluster, etcd_cluster, location, files, created_at, backup_interval, expirations };
     Ok((store, archived))
 }
 

@@ -80,7 +80,10 @@ pub fn clusters<'a>(
 ///
 /// They include volumes that control-plane nodes don't find, because a restore has untagged them or a tag is missing.
 /// etcd may still run on those. [`Cluster::volumes`] only has the ones with an etcd tag.
-pub fn by_member<'a>(cluster: &ClusterName, volumes: &'a [Volume]) -> BTreeMap<MemberKey, Vec<&'a Volume>> {
+pub fn by_member<'a>(
+    cluster: &ClusterName,
+    volumes: impl IntoIterator<Item = &'a Volume>,
+) -> BTreeMap<MemberKey, Vec<&'a Volume>> {
     let mut found: BTreeMap<MemberKey, Vec<&Volume>> = BTreeMap::new();
     for volume in volumes {
         if let Some((_, key)) = owner(&volume.tags).filter(|(owner, _)| owner == cluster) {
@@ -88,6 +91,11 @@ pub fn by_member<'a>(cluster: &ClusterName, volumes: &'a [Volume]) -> BTreeMap<M
         }
     }
     found
+}
+
+/// Whether so many members of an etcd cluster are enough for it to work.
+pub fn is_quorum(count: usize, members: usize) -> bool {
+    count * 2 > members
 }
 
 /// Whether a volume or snapshot has an etcd tag, valid or not.

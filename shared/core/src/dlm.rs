@@ -17,6 +17,8 @@ pub const SCHEDULE_NAME: &str = "Daily 2 week etcd snapshots";
 /// The name of its hourly schedule.
 pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
 
+/// DLM starts the snapshots of a run within this time.
+pub const STARTED_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// A run is due 90 minutes after its scheduled time. DLM starts within an hour, and the snapshots of a large account
 /// take some time.
 const DUE_AFTER: SignedDuration = SignedDuration::from_mins(90);

@@ -5,7 +5,7 @@
 //! 1. [`cluster`]: the volumes, snapshots and nodes in EC2, and their tags.
 //! 2. [`state_store`]: what kops keeps in S3.
 //! 3. [`backup`]: the backups in both, and the choice of one.
-//! 4. [`state`]: whether a cluster is in use, down or lost.
+//! 4. [`health`]: what each member lacks, and whether the cluster is in use, down or lost. [`state`] has the words.
 //! 5. [`restore`]: events, plans, restores and responses.
 
 pub mod backup;
@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod dlm;
 pub mod error;
 pub mod format;
+pub mod health;
 pub mod ids;
 pub mod lock;
 pub mod restore;

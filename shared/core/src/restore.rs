@@ -3,6 +3,7 @@
 //! An [`Event`] asks for a [`Plan`]. A [`Restore`] applies one, [`Step`] by step. What people must know is a
 //! [`Warning`] or a [`Problem`], and a [`Status`] has all of it.
 
+mod check;
 mod event;
 mod obstacle;
 mod plan;
@@ -19,13 +20,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use self::check::{Check, DailyRun, Kept};
 pub use self::event::{Action, Event};
 pub use self::obstacle::{Duplicate, Obstacle};
-pub use self::plan::{Check, Data, Drift, Kept, Locking, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
+pub use self::plan::{Data, Drift, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
 pub use self::problem::{Outdated, Problem};
 pub use self::record::{ENTRIES_MAX, Record, fits};
 pub use self::response::{
-    BackupList, ChosenBackup, ClusterList, ListedBackup, MemberStatus, Progress, Status, TakenSnapshot,
+    BackupList, CheckStatus, ChosenBackup, ClusterList, ListedBackup, MemberStatus, Progress, Status, TakenSnapshot,
 };
 pub use self::step::{Leftovers, Stage, Step, Wait};
 pub use self::warning::Warning;
@@ -264,6 +266,11 @@ impl Restore {
         self.is_unfinished() && (self.problem.is_none() || self.cancelled.is_some())
     }
 
+    /// Whether it has ended without deleting all that it has created.
+    pub fn has_leftovers(&self) -> bool {
+        self.warnings.iter().any(|warning| matches!(warning, Warning::NotDeleted(..)))
+    }
+
     /// Whether it has made no progress for two hours, so that it must take no further step.
     pub fn is_idle(&self, now: Timestamp) -> bool {
         self.is_unfinished() && now >= self.progressed_at + IDLE_MAX
@@ -351,7 +358,7 @@ impl Record<Restore> {
     /// Adds a restore, which replaces an unfinished one.
     pub fn begin(&mut self, restore: Restore, now: Timestamp) {
         if let Some(unfinished) = self.entries.last_mut().filter(|last| last.is_unfinished()) {
-            // The lock stays, because an invocation may be in the middle of a step.
+            // The lease stays, because an invocation may be in the middle of a step.
             unfinished.begin_stage(Stage::Replaced, now);
         }
         self.add(restore);
@@ -359,11 +366,11 @@ impl Record<Restore> {
 
     /// Whether the unfinished restore must end, because it has made no progress for two hours.
     pub fn is_idle(&self, now: Timestamp) -> bool {
-        !self.is_locked(now) && self.latest().is_some_and(|latest| latest.is_idle(now))
+        !self.is_leased(now) && self.latest().is_some_and(|latest| latest.is_idle(now))
     }
 
     /// Whether the schedule must work on it: to resume it, or to end it.
     pub fn needs_work(&self, now: Timestamp) -> bool {
-        self.is_idle(now) || !self.is_locked(now) && self.latest().is_some_and(Restore::is_running)
+        self.is_idle(now) || !self.is_leased(now) && self.latest().is_some_and(Restore::is_running)
     }
 }

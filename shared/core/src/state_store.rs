@@ -110,10 +110,12 @@ impl StateStore {
         // One warning is enough if all backup stores are empty.
         for store in restored.filter(|store| store.exists() || store.etcd_cluster.is_main()) {
             for problem in store.problems(false, now) {
-                if problem.risk() == Risk::AnyTime {
-                    return Err(StateStoreError::BackupStore(problem.into()));
+                match problem.risk() {
+                    Risk::AnyTime => return Err(StateStoreError::BackupStore(problem.into())),
+                    Risk::Possible => warnings.push(StateStoreWarning::BackupStore(problem)),
+                    // A plan shows the age of its backup, and a cluster that needs a restore makes no new ones.
+                    Risk::None => {}
                 }
-                warnings.push(StateStoreWarning::BackupStore(problem));
             }
         }
         Ok(warnings)

@@ -1,31 +1,36 @@
 //! Where records and verifications are kept: in the stack's DynamoDB table, or in a file if there is no stack.
 //!
-//! Each cluster has up to five items: its restores, plans, checks and drills, and the backups that somebody has read.
-//! The last one has an attribute for each backup, so that several invocations can write to it at the same time.
+//! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, and the backups that
+//! somebody has read. The last one has an attribute for each backup, so that invocations can write to it at the same time.
+//!
+//! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
+
+mod error;
+mod file;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::Path;
 
 use etcd_backup_aws::Aws;
 use etcd_backup_aws::dynamodb::{self, Item, KEY, VERSION};
 use etcd_backup_core::backup::Verification;
-use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName};
-use etcd_backup_core::restore::{Check, Plan, Record, Restore};
+use etcd_backup_core::restore::{Check, DailyRun, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use uuid::Uuid;
+
+pub use self::error::RecordsError;
 
 /// The attribute with the record as JSON.
 const RECORD: &str = "record";
 // The ends of the keys. That of the restores is only the cluster's name, which has no slash.
 const PLANS: &str = "/plan";
-const REFUSALS: &str = "/refusal";
-const CHECKS: &str = "/check";
+const CHECK: &str = "/check";
+const DAILY_RUN: &str = "/daily";
 const DRILLS: &str = "/drill";
 const BACKUPS: &str = "/backups";
 
@@ -40,17 +45,13 @@ pub struct Records<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Remembered {
     pub restores: Record<Restore>,
-    /// The latest plans that people have asked for.
-    pub plans: Record<Plan>,
-    /// The latest plan without options that was refused.
-    pub refusals: Record<Check>,
-    /// The latest daily check.
-    pub checks: Record<Check>,
+    /// Whether the record of its restores can't be read. `restores` is then empty.
+    pub are_restores_unreadable: bool,
+    pub check: Option<Check>,
+    pub daily_run: Record<DailyRun>,
     pub drills: Record<Restore>,
     /// The backups that somebody has read.
     pub verifications: BTreeMap<BackupId, Verification>,
-    /// Whether one of these records can't be read. That must not hide the others.
-    pub is_incomplete: bool,
 }
 
 impl<'a> Records<'a> {
@@ -61,27 +62,22 @@ impl<'a> Records<'a> {
     }
 
     /// The latest restores of a cluster.
-    pub async fn restores(self, cluster: &ClusterName) -> Result<Record<Restore>, AwsError> {
+    pub async fn restores(self, cluster: &ClusterName) -> Result<Record<Restore>, RecordsError> {
         self.read(cluster.as_str()).await
     }
 
     /// The latest plans that people have asked for.
-    pub async fn plans(self, cluster: &ClusterName) -> Result<Record<Plan>, AwsError> {
+    pub async fn plans(self, cluster: &ClusterName) -> Result<Record<Plan>, RecordsError> {
         self.read(&format!("{cluster}{PLANS}")).await
     }
 
-    /// The latest plan without options that was refused.
-    pub async fn refusals(self, cluster: &ClusterName) -> Result<Record<Check>, AwsError> {
-        self.read(&format!("{cluster}{REFUSALS}")).await
-    }
-
-    /// The latest daily check of a cluster.
-    pub async fn checks(self, cluster: &ClusterName) -> Result<Record<Check>, AwsError> {
-        self.read(&format!("{cluster}{CHECKS}")).await
+    /// The latest daily run of a cluster.
+    pub async fn daily_run(self, cluster: &ClusterName) -> Result<Record<DailyRun>, RecordsError> {
+        self.read(&format!("{cluster}{DAILY_RUN}")).await
     }
 
     /// The latest drills of a cluster.
-    pub async fn drills(self, cluster: &ClusterName) -> Result<Record<Restore>, AwsError> {
+    pub async fn drills(self, cluster: &ClusterName) -> Result<Record<Restore>, RecordsError> {
         self.read(&format!("{cluster}{DRILLS}")).await
     }
 
@@ -89,26 +85,25 @@ impl<'a> Records<'a> {
     ///
     /// # Errors
     ///
-    /// Also if the record is damaged. The message then says how to delete it.
-    pub async fn read<T: DeserializeOwned>(self, key: &str) -> Result<Record<T>, AwsError> {
-        let Some(item) = self.get(key).await? else {
-            return Ok(Record { key: key.to_owned(), ..Record::default() });
-        };
-        parse(&item).ok_or_else(|| self.damaged(key))
+    /// Also if it has an unfinished restore that can't be read.
+    pub async fn read<T: DeserializeOwned>(self, key: &str) -> Result<Record<T>, RecordsError> {
+        let item = self.get(key).await?.unwrap_or_default();
+        parse(key, &item).map_err(|source| self.unreadable(key, source))
     }
 
     /// Writes a record with a new version. Returns `false` if somebody else has written it since it was read.
-    pub async fn save<T: Serialize + Clone>(self, record: &mut Record<T>) -> Result<bool, AwsError> {
-        let expected = record.version.to_string();
-        let version = Uuid::new_v4();
-        let json = to_json(&Record { version, ..record.clone() });
-        let item = [(KEY, record.key.clone()), (VERSION, version.to_string()), (RECORD, json)];
+    pub async fn save<T: Serialize>(self, record: &mut Record<T>) -> Result<bool, RecordsError> {
+        let expected = &record.version;
+        let version = Uuid::new_v4().to_string();
+        let json = json!({"leased_until": record.leased_until, "entries": record.entries}).to_string();
+        let item = [(KEY, record.key.clone()), (VERSION, version.clone()), (RECORD, json)];
         let item = Item::from(item.map(|(name, value)| (name.to_owned(), value)));
         let is_saved = match self.place {
             None => true,
-            Some(RecordsPlace::Table(table)) => dynamodb::put_if(self.aws, table, &item, &expected).await?,
-            Some(RecordsPlace::File(path)) => change_file(path, |items| {
-                let is_unchanged = items.get(&record.key).is_none_or(|old| old.get(VERSION) == Some(&expected));
+            Some(RecordsPlace::Table(table)) => dynamodb::put_if(self.aws, table, &item, expected).await?,
+            Some(RecordsPlace::File(path)) => file::change(path, |items| {
+                let is_unchanged =
+                    items.get(&record.key).and_then(|old| old.get(VERSION)).is_none_or(|v| v == expected);
                 if is_unchanged {
                     items.insert(record.key.clone(), item);
                 }
@@ -121,29 +116,61 @@ impl<'a> Records<'a> {
         Ok(is_saved)
     }
 
-    /// Everything that is remembered about all clusters.
-    pub async fn all(self) -> Result<BTreeMap<ClusterName, Remembered>, AwsError> {
+    /// Keeps a plan, so that somebody can apply it.
+    pub async fn add_plan(self, plan: &Plan) -> Result<(), RecordsError> {
+        let add = |plans: &mut Record<Plan>| {
+            plans.entries.retain(|kept| kept.id != plan.id);
+            plans.add(plan.clone());
+        };
+        self.update(&format!("{}{PLANS}", plan.cluster()), add).await
+    }
+
+    /// Records a check, unless one that began later is recorded already.
+    pub async fn set_check(self, check: &Check) -> Result<(), RecordsError> {
+        let set = |checks: &mut Record<Check>| {
+            if checks.latest().is_none_or(|other| other.began_at <= check.began_at) {
+                checks.entries = vec![check.clone()];
+            }
+        };
+        self.update(&format!("{}{CHECK}", check.event.cluster), set).await
+    }
+
+    /// Changes a record, and begins again if somebody else has written it meanwhile.
+    async fn update<T>(self, key: &str, change: impl Fn(&mut Record<T>)) -> Result<(), RecordsError>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        loop {
+            let mut record = self.read(key).await?;
+            change(&mut record);
+            if self.save(&mut record).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Everything that is remembered about all clusters, except their plans.
+    pub async fn all(self) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
         let items = match self.place {
             None => Vec::new(),
             Some(RecordsPlace::Table(table)) => dynamodb::scan(self.aws, table).await?,
-            Some(RecordsPlace::File(path)) => read_file(path)?.into_values().collect(),
+            Some(RecordsPlace::File(path)) => file::read(path)?.into_values().collect(),
         };
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
         for (key, item) in items.iter().filter_map(|item| Some((item.get(KEY)?, item))) {
             let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
-            let of_cluster = all.entry(cluster.into()).or_default();
-            let read = match topic {
-                "" => parse(item).map(|record| of_cluster.restores = record),
-                PLANS => parse(item).map(|record| of_cluster.plans = record),
-                REFUSALS => parse(item).map(|record| of_cluster.refusals = record),
-                CHECKS => parse(item).map(|record| of_cluster.checks = record),
-                DRILLS => parse(item).map(|record| of_cluster.drills = record),
-                _ => {
-                    of_cluster.verifications = verifications(item);
-                    continue;
-                }
-            };
-            of_cluster.is_incomplete |= read.is_none();
+            let remembered = all.entry(cluster.into()).or_default();
+            match topic {
+                "" => match parse(key, item) {
+                    Ok(restores) => remembered.restores = restores,
+                    Err(_) => remembered.are_restores_unreadable = true,
+                },
+                CHECK => remembered.check = readable(key, item).entries.pop(),
+                DAILY_RUN => remembered.daily_run = readable(key, item),
+                DRILLS => remembered.drills = readable(key, item),
+                BACKUPS => remembered.verifications = verifications(item),
+                _ => {}
+            }
         }
         Ok(all)
     }
@@ -160,14 +187,14 @@ impl<'a> Records<'a> {
         cluster: &ClusterName,
         found: Option<(&BackupId, &Verification)>,
         forgotten: &[BackupId],
-    ) -> Result<(), AwsError> {
+    ) -> Result<(), RecordsError> {
         let key = format!("{cluster}{BACKUPS}");
-        let set = found.map(|(id, verification)| (id.to_string(), to_json(verification)));
+        let set = found.map(|(id, verification)| (id.to_string(), json!(verification).to_string()));
         let removed = Vec::from_iter(forgotten.iter().map(BackupId::to_string));
         match self.place {
             None => Ok(()),
-            Some(RecordsPlace::Table(table)) => dynamodb::update(self.aws, table, &key, set, &removed).await,
-            Some(RecordsPlace::File(path)) => change_file(path, |items| {
+            Some(RecordsPlace::Table(table)) => Ok(dynamodb::update(self.aws, table, &key, set, &removed).await?),
+            Some(RecordsPlace::File(path)) => file::change(path, |items| {
                 let item = items.entry(key.clone()).or_default();
                 item.retain(|name, _| !removed.contains(name));
                 item.extend(set.into_iter().chain([(KEY.to_owned(), key)]));
@@ -175,77 +202,55 @@ impl<'a> Records<'a> {
         }
     }
 
-    async fn get(self, key: &str) -> Result<Option<Item>, AwsError> {
+    async fn get(self, key: &str) -> Result<Option<Item>, RecordsError> {
         match self.place {
             None => Ok(None),
-            Some(RecordsPlace::Table(table)) => dynamodb::get(self.aws, table, key).await,
-            Some(RecordsPlace::File(path)) => Ok(read_file(path)?.remove(key)),
+            Some(RecordsPlace::Table(table)) => Ok(dynamodb::get(self.aws, table, key).await?),
+            Some(RecordsPlace::File(path)) => Ok(file::read(path)?.remove(key)),
         }
     }
 
-    fn damaged(self, key: &str) -> AwsError {
-        let table = match self.place {
-            Some(RecordsPlace::Table(table)) => table,
-            Some(RecordsPlace::File(path)) => {
-                return file_error(path, io::ErrorKind::InvalidData.into());
+    fn unreadable(self, key: &str, source: serde_json::Error) -> RecordsError {
+        match self.place {
+            Some(RecordsPlace::File(path)) => RecordsError::File { path: path.clone(), source: source.into() },
+            Some(RecordsPlace::Table(table)) => {
+                let delete = self.aws.shell().aws("dynamodb delete-item").option("--table-name", table);
+                let delete = delete.option("--key", json!({KEY: {"S": key}}));
+                RecordsError::UnreadableRestore { cluster: key.into(), delete, source }
             }
             None => unreachable!("there are no records"),
-        };
-        let delete = self.aws.shell().aws("dynamodb delete-item").option("--table-name", table);
-        AwsError::permanent("dynamodb:GetItem", format!("the record {key} is unreadable")).with_advice(format!(
-            "To continue without it, delete it:\n{}",
-            delete.option("--key", json!({KEY: {"S": key}}))
-        ))
+        }
     }
 }
 
-fn to_json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("records have only texts as keys")
+/// Like [`readable`], but fails if that would drop what may be an unfinished restore.
+fn parse<T: DeserializeOwned>(key: &str, item: &Item) -> serde_json::Result<Record<T>> {
+    let has_restores = !key.contains('/');
+    if has_restores && let Some(json) = item.get(RECORD) {
+        let stored: Value = serde_json::from_str(json)?;
+        // Only the latest one can be unfinished.
+        if let Some(latest) = stored["entries"].as_array().and_then(|entries| entries.last())
+            && Stage::deserialize(&latest["stage"]).is_ok_and(Stage::is_unfinished)
+        {
+            T::deserialize(latest)?;
+        }
+    }
+    Ok(readable(key, item))
 }
 
-fn parse<T: DeserializeOwned>(item: &Item) -> Option<Record<T>> {
-    serde_json::from_str(item.get(RECORD)?).ok()
+/// The record in an item, with those of its entries that can be read.
+fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
+    let stored: Value = item.get(RECORD).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+    let entries = stored["entries"].as_array().into_iter().flatten();
+    Record {
+        key: key.to_owned(),
+        version: item.get(VERSION).cloned().unwrap_or_default(),
+        leased_until: Deserialize::deserialize(&stored["leased_until"]).ok(),
+        entries: entries.filter_map(|entry| T::deserialize(entry).ok()).collect(),
+    }
 }
 
 fn verifications(item: &Item) -> BTreeMap<BackupId, Verification> {
     let verification = |(id, json): (&String, &String)| Some((id.parse().ok()?, serde_json::from_str(json).ok()?));
     item.iter().filter_map(verification).collect()
-}
-
-/// The items in the file, by key. There are none if it doesn't exist.
-fn read_file(path: &Path) -> Result<BTreeMap<String, Item>, AwsError> {
-    let items = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        json => json.and_then(|json| Ok(serde_json::from_slice(&json)?)),
-    };
-    items.map_err(|error| file_error(path, error))
-}
-
-/// Changes the file while no other process can.
-///
-/// It is replaced as a whole, so that a crash leaves the old or the new one.
-fn change_file<T>(path: &Path, change: impl FnOnce(&mut BTreeMap<String, Item>) -> T) -> Result<T, AwsError> {
-    let folder = path.parent().unwrap_or(Path::new("."));
-    let lock = || {
-        fs::create_dir_all(folder)?;
-        let lock = File::create(path.with_extension("lock"))?;
-        lock.lock().map(|()| lock)
-    };
-    let _lock = lock().map_err(|error| file_error(path, error))?;
-    let mut items = read_file(path)?;
-    let result = change(&mut items);
-    let replace = || {
-        let mut new = tempfile::NamedTempFile::new_in(folder)?;
-        new.write_all(to_json(&items).as_bytes())?;
-        new.as_file().sync_all()?;
-        new.persist(path).map_err(io::Error::from)
-    };
-    replace().map_err(|error| file_error(path, error))?;
-    Ok(result)
-}
-
-fn file_error(path: &Path, error: io::Error) -> AwsError {
-    AwsError::permanent("Using the file of state", format!("{}: {error}", path.display())).with_advice(
-        "You can delete the file, or set XDG_STATE_HOME to another folder. A new plan needs nothing from it.",
-    )
 }

@@ -1,6 +1,7 @@
 //! What the newest backups show of the running etcd.
 
 use etcd_backup_core::backup::{BackupError, BackupMetadata, Verification};
+use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::format::{sanitize, utc};
 use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::restore::Problem;
@@ -9,7 +10,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use super::volumes::remove_from_cluster;
-use crate::cluster::ClusterBackups;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 
@@ -48,7 +49,7 @@ impl Read<'_> {
     }
 }
 
-pub fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
+pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let name = &cluster.name;
     let mut all = Vec::new();
     for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
@@ -63,10 +64,8 @@ pub fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding>
     let newest = all.iter().copied().unique_by(|read| read.key).collect_vec();
     let quota_bytes = cluster.state_store.spec.as_ref().and_then(|spec| spec.main()?.quota_bytes());
     let mut findings = Vec::new();
-    for warning in problems_of_etcd(&newest, quota_bytes) {
-        let message = format!("etcd of {name}: {warning}");
-        let next_step = "Solve it before it stops etcd. docs/problems.md says how.";
-        findings.push(Finding::warning(Kind::EtcdWarning, message, next_step));
+    for (warning, next_step) in problems_of_etcd(&newest, quota_bytes) {
+        findings.push(Finding::warning(Kind::EtcdWarning, format!("etcd of {name}: {warning}"), next_step));
     }
     for own in &newest {
         let finding =
@@ -77,7 +76,7 @@ pub fn etcd_warning(context: &Context, cluster: &ClusterBackups) -> Vec<Finding>
     findings
 }
 
-fn cut_off(context: &Context, cluster: &ClusterBackups, own: &Read, newest: &[Read]) -> Option<Finding> {
+fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Read]) -> Option<Finding> {
     if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
         return None;
     }
@@ -91,9 +90,7 @@ fn cut_off(context: &Context, cluster: &ClusterBackups, own: &Read, newest: &[Re
     let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
         None => "Find out why no control-plane node has attached its volume.".to_owned(),
         Some(attachment) => format!(
-            "Look at the log of etcd on the control-plane node {}, /var/log/etcd.log. If you find no reason, replace \
-             the control-plane node. This deletes no volume:\n{}",
-            attachment.instance,
+            "Replace its control-plane node. This deletes no volume:\n{}",
             context.shell.terminate([&attachment.instance])
         ),
     };
@@ -103,7 +100,7 @@ fn cut_off(context: &Context, cluster: &ClusterBackups, own: &Read, newest: &[Re
 /// Finds out whether a member's copy of the data is faulty, or lacks changes.
 fn wrong_data(
     context: &Context,
-    cluster: &ClusterBackups,
+    cluster: &AuditedCluster,
     own: &Read,
     all: &[Read],
     newest: &[Read],
@@ -127,26 +124,23 @@ fn wrong_data(
     let is_sound = |read: &&Read| read.metadata.fault.is_none() && !all.iter().any(|other| read.is_behind(other));
     let members = cluster.etcd.members[&key.etcd_cluster].len();
     // Without this member, the sound ones must still be a quorum.
-    if newest.iter().filter(is_sound).count() * 2 <= members {
+    if !is_quorum(newest.iter().filter(is_sound).count(), members) {
         let next_step = format!(
-            "Too few members are known to be sound to repair it. Check whether the API server lists all objects. If it \
-             doesn't, restore the cluster. First see what a restore would do:\n{}",
+            "Too few sound members are left to repair it. See what a restore would do:\n{}",
             context.shell.plan(name)
         );
-        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause("data"));
+        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(format!("{name} data")));
     }
     let next_step = format!(
-        "Take the volume of {key} out of the cluster, so that the other members fill a new one. This deletes no \
-         data:\n{}\nThen follow the audit's advice for the missing volume:\n{}",
-        remove_from_cluster(context, cluster.etcd.volumes[key][0]),
-        context.shell.audit(Some(name))
+        "Take its volume out of the cluster, and audit again. This deletes no data:\n{}",
+        remove_from_cluster(context, cluster.etcd.volumes[key][0])
     );
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
 
-fn damaged_by_kops(cluster: &ClusterBackups) -> Option<Finding> {
+fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
     // If there is no good snapshot either, not_restorable lists them. A lost cluster has a worse finding.
-    let has_no_backup = matches!(cluster.check.as_ref()?.outcome, Err(Problem::Backup(BackupError::NoBackup(_))));
+    let has_no_backup = matches!(cluster.check()?.outcome, Err(Problem::Backup(BackupError::NoBackup(_))));
     if has_no_backup || cluster.etcd.volumes.is_empty() {
         return None;
     }
@@ -159,8 +153,7 @@ fn damaged_by_kops(cluster: &ClusterBackups) -> Option<Finding> {
         sanitize(reason)
     );
     let next_step = format!(
-        "Check whether the control-plane nodes' root volumes are full, and look for the reason in the log of \
-         etcd-manager:\n{}",
+        "Look for the reason in the log of etcd-manager:\n{}",
         ShellCommand::new(
             "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup"
         )
@@ -168,27 +161,27 @@ fn damaged_by_kops(cluster: &ClusterBackups) -> Option<Finding> {
     Some(Finding::warning(Kind::EtcdWarning, message, next_step).of_etcd_cluster(&MAIN.into()))
 }
 
-/// The problems of the whole etcd. Usually, all members show the same.
-fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<String> {
+/// The problems of the whole etcd, each with its next step. Usually, all members show the same.
+fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<(String, &'static str)> {
     let metadata = newest.iter().map(|read| read.metadata);
     let mut problems = Vec::new();
     let which = if quota_bytes.is_some() { "its quota" } else { "etcd's default quota" };
     let quota_bytes = quota_bytes.unwrap_or(QUOTA_BYTES);
     let size_bytes = metadata.clone().map(|metadata| metadata.size_bytes).max().unwrap_or(0);
     if size_bytes > quota_bytes / 10 * 8 {
-        problems.push(format!(
-            "The database uses {} % of {which} of {} GiB. At the quota, etcd refuses all changes. See \"Free space in \
-             etcd\" in docs/problems.md.",
+        let problem = format!(
+            "The database uses {} % of {which} of {} GiB. At the quota, etcd refuses all changes.",
             size_bytes * 100 / quota_bytes,
             (quota_bytes as f64 / f64::from(1 << 30) * 10.0).round() / 10.0
-        ));
+        );
+        problems.push((problem, "Free space, as this runbook says:\netcd-backup explain etcd-is-full"));
     }
     if metadata.clone().any(|metadata| metadata.is_volume_full) {
-        problems.push("The volume is full, so etcd stops at its next change. Enlarge the volume.".to_owned());
+        problems.push(("The volume is full, so etcd stops at its next change.".to_owned(), "Enlarge the volume."));
     }
     let mut versions = metadata.filter_map(|metadata| metadata.etcd_version.as_deref());
     if let Some(version) = versions.find(|version| ["3.5.0", "3.5.1", "3.5.2"].contains(version)) {
-        problems.push(format!("etcd {version} can lose changes in a crash (etcd's issue 13766). Upgrade etcd."));
+        problems.push((format!("etcd {version} can lose changes in a crash (etcd's issue 13766)."), "Upgrade etcd."));
     }
     problems
 }

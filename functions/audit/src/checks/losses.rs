@@ -1,180 +1,111 @@
-//! The check for lost volumes, and advice on how to replace them.
+//! Turns what the members of a cluster lack into findings.
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::{Backup, Source};
-use etcd_backup_core::format::NO_KOPS;
-use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::lock::{LONG_LOCK_DAYS, LockMode};
+use etcd_backup_core::format::{NO_KOPS, count, utc};
+use etcd_backup_core::health::Member;
+use etcd_backup_core::ids::{EtcdClusterName, MAIN};
 use etcd_backup_core::shell::ShellCommand;
-use etcd_backup_core::state::{ClusterState, Lack};
+use etcd_backup_core::state::{ClusterState, Lack, Uncertainty};
 use itertools::Itertools;
-use jiff::Timestamp;
 
 use super::locks::long_lock;
 use super::volumes::remove_from_cluster;
-use crate::cluster::{ClusterBackups, Loss};
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
-use crate::summary::ClusterSummary;
 
-pub fn volume_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    if let Some(finding) = deleted(context, cluster) {
-        return vec![finding];
+pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+    let AuditedCluster { name, health, .. } = cluster;
+    if let Some(deletion) = cluster.deletion() {
+        let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
+        let next_step = "If that was on purpose, do nothing: this finding ends 4 days after its last backup. Otherwise \
+                         follow this runbook:\netcd-backup explain deleted-cluster";
+        return vec![Finding::critical(Kind::VolumeMissing, message, next_step).obstacle_if(true)];
     }
-    let name = &cluster.name;
-    let etcd = &cluster.etcd;
-    let losses = cluster.losses();
-    let emptied = emptied(context, cluster);
-    if !cluster.exists(context.now) || cluster.is_restoring() || losses.is_empty() && emptied.is_none() {
+    if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {
         return Vec::new();
     }
-    let next_step = if losses.iter().all(|loss| loss.has_quorum) && emptied.is_none() {
-        create_blank_volumes(context, cluster, &losses)
+    let next_step = if health.etcd_clusters().any(|etcd_cluster| health.needs_restore(etcd_cluster)) {
+        let plan = context.shell.plan(name);
+        format!("Restore the cluster. Until that is done, {NO_KOPS}. This shows the plan:\n{plan}")
     } else {
-        restore(context, cluster)
+        replace_volumes(context, cluster)
     };
-    let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, &next_step);
-    if let Some(message) = emptied {
-        return vec![finding(message).of_etcd_cluster(&MAIN.into())];
+    if health.all_members().all(|member| member.volume.is_none()) {
+        let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
+        let finding = Finding::critical(Kind::VolumeMissing, message, next_step);
+        return vec![finding.obstacle_if(cluster.backups.is_empty())];
     }
-    if etcd.volumes.is_empty() && cluster.untagged().is_empty() {
-        let lacks =
-            if *cluster.state() == ClusterState::Lost { "any more" } else { "that control-plane nodes can find" };
-        let backups = ClusterSummary::new(context, cluster).latest();
-        return vec![finding(format!("{name} has no etcd volumes {lacks}. It has {backups}."))];
-    }
-    let mut findings = Vec::new();
-    for loss in &losses {
-        let etcd_cluster = &loss.etcd_cluster;
-        let with_volume = loss.members.values().filter(|lack| **lack != Lack::NoVolume).count();
-        if with_volume == 0 && loss.members.len() >= cluster.members_of(etcd_cluster).len() {
-            let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
-            findings.push(finding(message).with_cause("all").of_etcd_cluster(etcd_cluster));
-            continue;
-        }
-        for (key, lack) in &loss.members {
-            let message = match (lack, etcd.volumes.get(key)) {
-                (Lack::Failed, Some(failed)) => format!("{}, the volume of {key} of {name}, has failed.", failed[0].id),
-                _ => format!("{key} of {name} {lack}."),
-            };
-            findings.push(finding(message).of_member(key).with_cause(lack.to_string()));
-        }
-        if etcd_cluster.is_main() && !loss.has_quorum {
-            let effect =
-                Finding::critical(Kind::VolumeMissing, "etcd has lost its quorum, and the cluster is down.", "");
-            findings.push(Finding { effect_of: Some(Kind::VolumeMissing), ..effect }.of_etcd_cluster(etcd_cluster));
-        }
-    }
-    findings
+    health.etcd_clusters().flat_map(|etcd_cluster| of_etcd_cluster(cluster, etcd_cluster, &next_step)).collect()
 }
 
-/// The finding about a cluster that was deleted in the last days.
-fn deleted(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
-    let deletion = cluster.deletion()?;
+fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, next_step: &str) -> Vec<Finding> {
     let name = &cluster.name;
-    let backups = ClusterSummary::new(context, cluster).latest();
-    let message = format!("{name} has no etcd volumes any more. It has {backups}. {}", deletion.text());
-    let next_step = format!(
-        "If {name} was deleted on purpose, do nothing: this finding ends 4 days after its last backup.\n{}{}\n{}",
-        keep_snapshot(context, cluster, context.now).unwrap_or_default(),
-        deletion.next_step(name, context.shell),
-        etcd_backup_core::format::more("deleted-cluster")
-    );
-    Some(Finding::critical(Kind::VolumeMissing, message, next_step))
+    let members = cluster.health.members(etcd_cluster);
+    let needs_restore = cluster.health.needs_restore(etcd_cluster);
+    let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step);
+    let all_have = |lack| members.iter().all(|member| member.lack == Some(lack));
+    if all_have(Lack::NoVolume) {
+        let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
+        return vec![finding(message).with_cause(format!("{name} all")).of_etcd_cluster(etcd_cluster)];
+    }
+    if all_have(Lack::Blank) && needs_restore {
+        let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
+        return vec![finding(message).of_etcd_cluster(etcd_cluster)];
+    }
+    let effect = if needs_restore { ", so etcd has lost its quorum" } else { "" };
+    // The other members fill a blank volume, if enough of them are left.
+    let lost =
+        members.iter().filter(|member| !member.has_data() && (needs_restore || member.lack != Some(Lack::Blank)));
+    let findings = lost.filter_map(|Member { key, lack, .. }| {
+        let lack = (*lack)?;
+        Some(finding(format!("{key} of {name} {lack}{effect}.")).of_member(key).with_cause(format!("{name} {lack}")))
+    });
+    findings.collect()
 }
 
-/// Says if blank volumes have taken the place of those with the data.
-fn emptied(context: &Context, cluster: &ClusterBackups) -> Option<String> {
-    cluster.blank_since()?;
-    Some(format!(
-        "All volumes of {MAIN} of {} are new, and those with the data are gone. It has {}. If the cluster was made \
-         again on purpose, this finding ends when a check has read a new backup.",
-        cluster.name,
-        ClusterSummary::new(context, cluster).latest()
-    ))
-}
-
-/// What to do if an etcd cluster has lost most of its volumes.
-fn restore(context: &Context, cluster: &ClusterBackups) -> String {
-    let name = &cluster.name;
-    // Only if main has lost its data, its snapshots are all that is left.
-    let losses = cluster.losses();
-    let has_main =
-        cluster.blank_since().is_none() && losses.iter().all(|loss| loss.has_quorum || !loss.etcd_cluster.is_main());
-    let until = cluster.doubt().and_then(|doubt| doubt.earlier.as_ref()).map_or(context.now, |earlier| earlier.at);
-    let keep = if has_main { None } else { keep_snapshot(context, cluster, until) };
-    format!(
-        "{}Restore the cluster. Until that is done, {NO_KOPS}, because they would create blank volumes. First \
-         see what a restore would do:\n{}",
-        keep.unwrap_or_default(),
-        context.shell.plan(name)
-    )
-}
-
-/// Lines on how to protect the newest snapshot from this time or before, and the newest that is known to be good.
-///
-/// `None` if the stack does that, or somebody has done it.
-pub fn keep_snapshot(context: &Context, cluster: &ClusterBackups, until: Timestamp) -> Option<String> {
-    if long_lock(context, cluster).is_some() {
+/// etcd has no quorum, but would have one if the control-plane nodes attached their volumes.
+pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let (health, main) = (&cluster.health, &MAIN.into());
+    let is_known = !matches!(health.state(), ClusterState::Unknown(_));
+    if health.has_quorum(main) || health.needs_restore(main) || !is_known || cluster.is_restoring() {
         return None;
     }
-    let mut snapshots = cluster.backups(context.now);
-    snapshots.retain(|backup| backup.source != Source::StateStore && backup.at <= until);
-    let good = snapshots.iter().filter(|one| cluster.verification(&one.id).is_some());
-    let newest = snapshots.iter().max_by_key(|one| one.at)?;
-    let kept = good.max_by_key(|one| one.at).into_iter().chain([newest]);
-    let commands = kept.dedup().filter_map(|Backup { id, .. }| {
-        let mode = LockMode::Governance.for_long_lock(cluster.locks.get(id.snapshot()?))?;
-        let lock = context.shell.aws("ec2 lock-snapshot").option("--snapshot-id", id);
-        Some(format!("{}\n", lock.option("--lock-mode", mode).option("--lock-duration", LONG_LOCK_DAYS)))
-    });
-    let commands: String = commands.collect();
-    (!commands.is_empty()).then(|| {
-        format!(
-            "Lock the last backup for {LONG_LOCK_DAYS} days, so that neither DLM nor a person deletes it:\n{commands}"
-        )
-    })
+    let message = format!("{}: {}", cluster.name, health.state().text());
+    let activities = context.shell.scaling_activities();
+    let next_step = format!("Its data is still there. See why its control-plane nodes don't come back:\n{activities}");
+    Some(Finding::warning(Kind::EtcdWarning, message, next_step))
+}
+
+/// A sentence on what is left to restore from, and a line on the long lock.
+fn backups(cluster: &AuditedCluster) -> String {
+    let Some(newest) = cluster.backups.first() else {
+        return "No backup of it was found.".to_owned();
+    };
+    let (backups, lock) = (count(cluster.backups.len(), "backup"), long_lock(cluster).unwrap_or_default());
+    format!("It has {backups}, the newest from {}.{lock}", utc(newest.at))
 }
 
 /// What to do if most volumes of each etcd cluster are left, so that etcd still works.
-fn create_blank_volumes(context: &Context, cluster: &ClusterBackups, losses: &[Loss]) -> String {
-    let name = &cluster.name;
-    let volumes = &cluster.etcd.volumes;
-    let lost: Vec<&MemberKey> = losses.iter().flat_map(|loss| loss.members.keys()).collect();
-    let mut steps = String::new();
-    for failed in lost.iter().filter_map(|key| volumes.get(*key)).flatten() {
-        steps += &format!(
-            "Remove the tags of {}, because kops takes it for a working volume:\n{}\n",
-            failed.id,
-            remove_from_cluster(context, failed)
-        );
+fn replace_volumes(context: &Context, cluster: &AuditedCluster) -> String {
+    let members = || cluster.health.all_members();
+    let with_lack = |lack| members().filter(move |member| member.lack == Some(lack));
+    let failed = with_lack(Lack::Failed).filter_map(|member| cluster.volume_of(member));
+    let commands = failed.map(|volume| remove_from_cluster(context, volume)).join("\n");
+    if !commands.is_empty() {
+        return format!("kops takes a failed volume for a working one. Remove its tags, and audit again:\n{commands}");
     }
-    steps += &format!(
-        "Create blank volumes, with terraform apply if Terraform manages them. etcd fills them from the other \
-         members:\n{}\n",
-        ShellCommand::kops_update(name)
-    );
-    let of_same_node = |key: &MemberKey| lost.iter().any(|lost| lost.member == key.member);
-    let nodes: BTreeSet<_> = volumes
-        .iter()
-        .filter(|(key, _)| of_same_node(key))
-        .flat_map(|(_, volumes)| volumes)
-        .filter_map(|volume| volume.attachment.as_ref())
-        .map(|attachment| &attachment.instance)
-        .chain(&cluster.idle_nodes)
-        .collect();
-    if !nodes.is_empty() {
-        steps += "Then replace the control-plane node that had the lost volume. If there are several, wait until a new \
-                  one is Ready before you terminate the next:\n";
-    }
-    for node in nodes {
-        steps += &format!("{}\n", context.shell.terminate([node]));
-    }
-    steps += &format!(
-        "If etcd doesn't fill a blank volume within 10 minutes, which happens before kops 1.35.2, restore the \
-         cluster:\n{}",
-        context.shell.plan(name)
-    );
-    steps
+    // The node of a lost volume has the member's other volumes, or none at all.
+    let lost = BTreeSet::from_iter(with_lack(Lack::NoVolume).map(|member| &member.key.member));
+    let holder = |member: &Member| Some(&cluster.volume_of(member)?.attachment.as_ref()?.instance);
+    let mut nodes = BTreeSet::from_iter(cluster.nodes.iter().filter(|(_, node)| node.runs_etcd).map(|(id, _)| id));
+    nodes.retain(|node| members().all(|member| holder(member) != Some(node)));
+    nodes.extend(members().filter(|member| lost.contains(&member.key.member)).filter_map(holder));
+    let terminations = nodes.into_iter().map(|node| format!("\n{}", context.shell.terminate([node])));
+    format!(
+        "etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:\n{}{}",
+        ShellCommand::kops_update(&cluster.name),
+        String::from_iter(terminations)
+    )
 }

@@ -2,23 +2,26 @@
 
 use etcd_backup_aws::dlm::{ENABLED, Policy};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
+use etcd_backup_core::format::{short_list, utc};
 
+use super::snapshots::lacks_snapshot;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 
+/// This also names the clusters that lack snapshots because of it.
 pub fn policy_missing(context: &Context) -> Option<Finding> {
     let account = context.account;
-    if account.dlm_failure.is_some() || account.other_policy().is_some() {
+    // Without a cluster, the person has probably named the wrong Region.
+    let is_needless = context.is_unprepared() && context.clusters.is_empty();
+    if account.dlm_failure.is_some() || account.other_policy().is_some() || is_needless {
         return None;
     }
-    let message = match account.policy() {
-        // This is the first finding that a new user sees.
-        None if context.is_unprepared() => format!(
+    let mut message = match account.policy() {
+        None => format!(
             "Nothing takes snapshots of the etcd volumes, because Data Lifecycle Manager (DLM) has no policy \
-             \"{DLM_POLICY_DESCRIPTION}\". kops's own backups need no setup, but they depend on the state store. \
-             Snapshots add a second copy, and the history."
+             \"{DLM_POLICY_DESCRIPTION}\"."
         ),
-        None => format!("The DLM policy \"{DLM_POLICY_DESCRIPTION}\" doesn't exist."),
         Some(policy) if policy.state == ENABLED => return None,
         Some(policy) => {
             let why = policy.status_message.trim_end_matches('.');
@@ -26,27 +29,25 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
             format!("The DLM policy {} takes no snapshots, because its state is {}.{why}", policy.id, policy.state)
         }
     };
-    let converge = context.shell.converge_and_apply();
-    let next_step = if !account.duplicate_tags.is_empty() {
-        format!("First solve volume_tag_wrong, or DLM stops at its next run. Then enable the DLM policy:\n{converge}")
-    } else if context.settings.is_local() {
-        format!(
-            "There are two ways to get snapshots. Create or enable the DLM policy:\n{converge}\nOr deploy the stack, \
-             which also checks the backups every day and sends alerts. See docs/deploy.md."
-        )
-    } else {
-        format!("Create or enable the DLM policy:\n{converge}")
-    };
-    let next_step = match account.policy() {
-        Some(_) => next_step,
-        None => format!(
-            "{next_step}\nIf other volumes already use the role {}, first set the stack's parameter RoleName to a new name.",
+    let has_gap = |cluster: &&AuditedCluster| cluster.volumes().any(|volume| lacks_snapshot(context, volume));
+    let clusters = Vec::from_iter(context.clusters.values().filter(has_gap).map(|cluster| cluster.name.clone()));
+    if !clusters.is_empty() {
+        message += &format!("\nNo snapshot since the run of {}: {}.", utc(context.due_run), short_list(&clusters, 10));
+    }
+    let advice = match account.policy() {
+        _ if !account.duplicate_tags.is_empty() => {
+            "First solve volume_tag_wrong, or DLM stops at its next run. Then enable the DLM policy"
+        }
+        Some(_) => "Enable the DLM policy",
+        None => &format!(
+            "Create it. If other volumes use the role {}, first give the parameter RoleName another name",
             context.settings.role_name
         ),
     };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
-    Some(finding(Kind::PolicyMissing, message.trim_end(), next_step))
+    let finding = finding(Kind::PolicyMissing, message, format!("{advice}:\n{}", context.shell.converge_and_apply()));
+    Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
 }
 
 pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
@@ -62,12 +63,7 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     };
     if !policy.is_adopted() {
         let message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
-        let next_step = format!(
-            "See what converge would change:\n{}\nThen let it manage the policy. If \
-             Terraform manages it, first remove it from Terraform's state:\n{}",
-            context.shell.converge(),
-            context.shell.converge_and_apply()
-        );
+        let next_step = format!("See what converge would change, and how to apply that:\n{}", context.shell.converge());
         findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
     }
     for Policy { id, .. } in others {

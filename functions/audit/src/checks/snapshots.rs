@@ -7,11 +7,11 @@ use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, Tags, owner};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, create_tags, has_etcd_tag};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::format::{sanitize, short_list, utc};
-use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::ids::{ClusterName, MemberKey};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::cluster::ClusterBackups;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind, Severity, described};
 
@@ -20,46 +20,57 @@ const GAP_AFTER_POLICY_CHANGE: SignedDuration = SignedDuration::from_hours(48);
 /// How many volumes or snapshots a message names.
 const NAMED_MAX: usize = 3;
 
-pub fn snapshot_missing(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
+pub fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let name = &cluster.name;
-    let run = context.due_run;
     let mut findings = Vec::new();
-    // In an account where nothing was ever set up, the missing policy is the one finding.
-    if context.is_unprepared() {
-        return findings;
-    }
     for (key, volumes) in &cluster.etcd.volumes {
-        let latest = cluster
-            .snapshots_of(key)
-            .iter()
-            .find(|snapshot| snapshot.state == SnapshotState::Completed)
-            .map(|snapshot| snapshot.started);
-        if latest >= Some(run) || is_explained(context, cluster, volumes, latest) {
+        if !lacks_snapshot(context, volumes[0]) || has_other_finding(context, volumes[0]) {
             continue;
         }
-        let latest = match latest {
+        let latest = match latest_snapshot(cluster, key) {
             Some(latest) => format!("The latest is from {}.", utc(latest)),
             None => "It has none at all.".to_owned(),
         };
-        let run = utc(run);
-        let message = format!("{key} of {name} has no snapshot since the run of {run}. {latest}");
-        let effect_of = explanation(context, volumes[0]);
-        let next_step = take_snapshots(context, name, effect_of);
-        let mut finding = Finding::critical(Kind::SnapshotMissing, message, next_step);
-        finding.effect_of = effect_of;
-        if !key.is_main() || context.settings.is_local() && effect_of == Some(Kind::PolicyMissing) {
-            finding.severity = Severity::Warning;
-        }
-        if effect_of.is_none() {
-            finding = finding.shared("run", context.shell.etcd_backup("backup", name));
-        }
-        findings.push(finding.of_volume(volumes[0]).with_cause("run"));
+        let message = format!("{key} of {name} has no snapshot since the run of {}. {latest}", utc(context.due_run));
+        let next_step = format!("Take snapshots now:\n{}", context.shell.etcd_backup("backup", name));
+        let finding = if key.is_main() { Finding::critical } else { Finding::warning };
+        findings.push(finding(Kind::SnapshotMissing, message, next_step).of_volume(volumes[0]).with_cause("run"));
     }
     findings
 }
 
+/// Whether the member that has this etcd volume should have a snapshot since the due run, and has none.
+pub fn lacks_snapshot(context: &Context, volume: &Volume) -> bool {
+    let member = owner(&volume.tags).and_then(|(name, key)| Some((context.clusters.get(&name)?, key)));
+    // In an account where nothing was ever set up, no snapshot is due.
+    let Some((cluster, key)) = member.filter(|_| !context.is_unprepared()) else {
+        return false;
+    };
+    let latest = latest_snapshot(cluster, &key);
+    latest < Some(context.due_run) && !is_explained(context, cluster, &cluster.etcd.volumes[&key], latest)
+}
+
+/// Adds to a finding about tags that they leave a member without a snapshot, if they do. For `main`, that is critical.
+pub fn with_effect<'a>(
+    mut finding: Finding,
+    context: &Context,
+    volumes: impl IntoIterator<Item = &'a Volume>,
+) -> Finding {
+    let members = volumes.into_iter().filter(|one| lacks_snapshot(context, one)).filter_map(|one| owner(&one.tags));
+    if let Some((name, key)) = members.min_by_key(|(_, key)| !key.is_main()) {
+        finding.message += &format!(" So {key} of {name} has no snapshot since the run of {}.", utc(context.due_run));
+        finding.severity = if key.is_main() { Severity::Critical } else { finding.severity };
+    }
+    finding
+}
+
+fn latest_snapshot(cluster: &AuditedCluster, key: &MemberKey) -> Option<Timestamp> {
+    let completed = cluster.snapshots_of(key).iter().find(|snapshot| snapshot.state == SnapshotState::Completed);
+    completed.map(|snapshot| snapshot.started)
+}
+
 /// Whether a member can't have a snapshot since the due run, because something has changed since.
-fn is_explained(context: &Context, cluster: &ClusterBackups, volumes: &[&Volume], latest: Option<Timestamp>) -> bool {
+fn is_explained(context: &Context, cluster: &AuditedCluster, volumes: &[&Volume], latest: Option<Timestamp>) -> bool {
     let run = context.due_run;
     let policy = context.account.policy();
     let last_change = context.last_change(cluster, volumes.iter().copied());
@@ -70,23 +81,17 @@ fn is_explained(context: &Context, cluster: &ClusterBackups, volumes: &[&Volume]
     last_change > run || has_other_schedule && gap <= GAP_AFTER_POLICY_CHANGE
 }
 
-/// The kind of the finding that says why a volume has no new snapshot. `None` if DLM has failed.
-fn explanation(context: &Context, volume: &Volume) -> Option<Kind> {
-    let policy = context.account.working_policy();
-    if !context.settings.targets(&volume.tags) {
-        Some(Kind::VolumeNotTargeted)
-    } else if policy.is_none_or(|policy| policy.state != ENABLED) {
-        Some(Kind::PolicyMissing)
-    } else if has_wrong_tags(volume) || !context.account.duplicate_tags.is_empty() {
-        // DLM copies the tags. Nobody finds snapshots with wrong ones, and a duplicate one stops DLM.
-        Some(Kind::VolumeTagWrong)
-    } else {
-        let is_new = |one: &&Snapshot| {
-            one.state == SnapshotState::Completed && (context.due_run..=context.now).contains(&one.started)
-        };
-        let was_taken = context.taken_of(volume).iter().any(is_new);
-        was_taken.then_some(Kind::SnapshotTagWrong)
-    }
+/// Whether another finding says why a volume has no new snapshot.
+fn has_other_finding(context: &Context, volume: &Volume) -> bool {
+    let has_no_policy = context.account.working_policy().is_none_or(|policy| policy.state != ENABLED);
+    // DLM copies the volume's tags, and nobody finds a snapshot with wrong ones.
+    let is_hidden = |(latest, _): (&Snapshot, Tags)| {
+        latest.started >= context.due_run && !matches!(Membership::of(&latest.tags), Some(Ok(_)))
+    };
+    has_no_policy && context.account.dlm_failure.is_none()
+        || !context.settings.targets(&volume.tags)
+        || has_wrong_tags(volume)
+        || missing_tags(context, volume).is_some_and(is_hidden)
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
@@ -97,20 +102,8 @@ fn has_wrong_tags(volume: &Volume) -> bool {
     owner(&volume.tags) != Some((membership.cluster, membership.key))
 }
 
-fn take_snapshots(context: &Context, name: &ClusterName, explanation: Option<Kind>) -> String {
-    let backup = context.shell.etcd_backup("backup", name);
-    let mut steps = format!("Take snapshots of {name} now:\n{backup}");
-    if let (None, Some(policy)) = (explanation, context.account.working_policy()) {
-        steps += &format!(
-            "\nThen find out why DLM failed. Look for its CreateSnapshot calls in CloudTrail, and at the policy:\n{}",
-            context.shell.aws("dlm get-lifecycle-policy").option("--policy-id", &policy.id)
-        );
-    }
-    steps
-}
-
 /// Only judges volumes that have existed for long enough, with the same DLM policy and without a restore.
-pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Option<Finding> {
+pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let policy = context.account.adopted_policy()?;
     let last_change = cluster.restored_at().max(Some(policy.modified));
     let is_new = |one: &&Snapshot| one.state == SnapshotState::Completed && one.started >= context.due_run;
@@ -132,11 +125,7 @@ pub fn retention_wrong(context: &Context, cluster: &ClusterBackups) -> Option<Fi
             schedule.name,
             short_list(volumes.iter().copied().map(described), NAMED_MAX)
         );
-        let next_step = format!(
-            "Look in CloudTrail for DeleteSnapshot calls of other people, and for errors of DLM's CreateSnapshot \
-             calls. The policy is {}.",
-            policy.id
-        );
+        let next_step = "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.";
         let finding = Finding::warning(Kind::RetentionWrong, message, next_step);
         Some(match volumes[..] {
             [only] => finding.of_volume(only),
@@ -178,6 +167,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
             short_list(snapshots, NAMED_MAX)
         );
         let finding = Finding::warning(Kind::SnapshotTagWrong, message, how_to_tag(context, &found));
+        let finding = with_effect(finding, context, found.iter().map(|(volume, ..)| *volume));
         match (&found[..], &cluster) {
             ([(volume, ..)], _) => finding.of_volume(volume),
             (_, Some(cluster)) => finding.of_cluster(cluster),

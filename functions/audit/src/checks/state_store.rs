@@ -1,11 +1,12 @@
 //! The checks of kops's state store.
 
-use etcd_backup_core::state_store::Risk;
+use etcd_backup_core::state_store::{Risk, StateStoreWarning};
 use itertools::Itertools;
 
-use crate::cluster::{ClusterBackups, Loss};
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
+use crate::verdict::check_again;
 
 /// The advice for these kinds is safe while a file is missing in the state store.
 const SAFE_ADVICE: [Kind; 9] = [
@@ -37,54 +38,61 @@ pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
     }
 }
 
-pub fn state_store_unsafe(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
-    let name = &cluster.name;
+pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let problem = cluster.state_store.check_boot().err().filter(|_| cluster.deletion().is_none())?;
+    let message = problem.text(&cluster.name, context.shell);
+    let finding = if cluster.state_store.failure.is_some() {
+        // The bucket doesn't exist, so this probably isn't the cluster's state store.
+        Finding::critical(Kind::NotRestorable, message, "").with_cause("bucket")
+    } else {
+        let audit = context.shell.audit(Some(&cluster.name));
+        let next_step = format!("Replace no control-plane node until that is solved. Then check again:\n{audit}");
+        Finding::critical(Kind::StateStoreUnsafe, message, next_step)
+    };
+    Some(finding.obstacle_if(true))
+}
+
+pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let store = &cluster.state_store;
-    let mut findings = Vec::new();
-    if let Err(problem) = store.check_boot()
-        && store.failure.is_none()
-        && !cluster.etcd.volumes.is_empty()
-    {
-        let message = problem.text(name, context.shell);
-        let next_step = format!(
-            "Solve the problem above before anybody replaces a control-plane node of {name}, and ask again:\n{}",
-            context.shell.audit(Some(name))
-        );
-        findings.push(Finding::critical(Kind::StateStoreUnsafe, message, next_step));
-        if store.found_in.is_empty() {
-            return findings;
-        }
+    let mut errors = store.failure.iter().chain(store.warnings.iter().filter_map(StateStoreWarning::aws_error));
+    let error = errors.find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
+    let message = format!(
+        "The state store of {} can't be read, so its control files and kops's backups aren't checked:\n{error}",
+        cluster.name
+    );
+    let finding = Finding::warning(Kind::StateStoreUnsafe, message, check_again(context, cluster));
+    Some(finding.with_cause(error.operation.as_str()))
+}
+
+pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+    // nodes_cannot_boot reports a state store that has nothing of the cluster.
+    if cluster.state_store.check_boot().is_err() && cluster.state_store.found_in.is_empty() {
+        return Vec::new();
     }
-    let losses = cluster.losses();
-    for problem in cluster.store_problems(context.now) {
-        // Without a quorum, etcd-manager makes no backups.
-        let is_down = |loss: &Loss| loss.etcd_cluster == problem.etcd_cluster && !loss.has_quorum;
-        if problem.risk() != Risk::None || !losses.iter().any(is_down) {
-            let next_step = problem.next_step(context.shell);
-            let finding = Finding::critical(Kind::StateStoreUnsafe, problem.message(), next_step);
-            let finding = match problem.bucket_with_rule() {
-                Some(bucket) => finding.shared(bucket, ""),
-                None => finding.with_cause(problem.cause()),
-            };
-            findings.push(finding.of_etcd_cluster(&problem.etcd_cluster));
-        }
-    }
-    findings
+    let mut problems = cluster.store_problems(context.now);
+    // Without its volumes, etcd-manager makes no backups.
+    problems.retain(|problem| {
+        problem.risk() != Risk::None || !(cluster.health.needs_restore(&problem.etcd_cluster) || cluster.is_restoring())
+    });
+    let findings = problems.iter().map(|problem| {
+        let cause = problem.bucket_with_rule().map_or(format!("{} {}", cluster.name, problem.cause()), str::to_owned);
+        Finding::critical(Kind::StateStoreUnsafe, problem.message(), problem.next_step(context.shell))
+            .with_cause(cause)
+            .obstacle_if(problem.risk() == Risk::AnyTime)
+            .of_etcd_cluster(&problem.etcd_cluster)
+    });
+    findings.collect()
 }
 
 pub fn bucket_unversioned(context: &Context) -> Vec<Finding> {
-    let findings = context.unversioned.iter().map(|bucket| {
+    let unversioned = context.account.versioning.iter().filter(|(_, keeps_versions)| **keeps_versions == Ok(false));
+    let findings = unversioned.map(|(bucket, _)| {
         let message = format!(
-            "The state store's bucket {bucket} has no versioning. kops delete cluster deletes a cluster's private \
-             keys, its spec and kops's backups. Snapshots would bring its data back, but without the old keys, everybody \
-             needs new credentials, and encrypted Secrets can't be read."
+            "The state store's bucket {bucket} has no versioning, so kops delete cluster would delete a cluster's \
+             private keys for good."
         );
         let enable = context.shell.s3("s3api put-bucket-versioning").option("--bucket", bucket);
-        let next_step = format!(
-            "Let the bucket keep old versions. They cost money until a lifecycle rule with NoncurrentVersionExpiration \
-             deletes them:\n{}",
-            enable.words("--versioning-configuration Status=Enabled")
-        );
+        let next_step = format!("Enable versioning:\n{}", enable.words("--versioning-configuration Status=Enabled"));
         let finding = Finding::warning(Kind::StateStoreUnsafe, message, next_step);
         let users = context
             .clusters

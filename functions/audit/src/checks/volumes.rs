@@ -7,7 +7,9 @@ use etcd_backup_core::format::utc;
 use etcd_backup_core::shell::ShellCommand;
 use itertools::Itertools;
 
-use crate::cluster::ClusterBackups;
+use super::snapshots::with_effect;
+use crate::account::belongs_to;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind, described};
 
@@ -28,21 +30,24 @@ pub fn is_stray(context: &Context, volume: &Volume) -> bool {
         })
 }
 
-/// The attached volumes that have lost their etcd tag. A restore removes it on purpose.
-pub fn volume_untagged(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
+/// The volumes that have lost their etcd tag. A restore removes it on purpose.
+pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     if cluster.is_restoring() {
         return Vec::new();
     }
-    let findings = cluster.untagged().into_iter().map(|(key, volume)| {
+    let health = &cluster.health;
+    let findings = health.all_members().filter(|member| member.is_untagged).filter_map(|member| {
+        let (key, volume) = (&member.key, cluster.volume_of(member)?);
         let tag = format!("{ETCD}{}", key.etcd_cluster);
-        let message = format!(
-            "{} is attached, but lacks the tag {tag}. A new control-plane node won't find it.",
-            described(volume)
-        );
-        let members = cluster.members_of(&key.etcd_cluster).into_iter().map(|one| one.member).join(",");
+        let message = format!("{} lacks the tag {tag}. A new control-plane node won't find it.", described(volume));
+        let members = health.members(&key.etcd_cluster).iter().map(|one| &one.key.member).join(",");
         let command = create_tags(context.shell, [&volume.id], &[(tag, format!("{}/{members}", key.member))].into());
         let next_step = format!("Add the tag again before anybody replaces a control-plane node:\n{command}");
-        Finding::critical(Kind::VolumeTagWrong, message, next_step).of_volume(volume).with_cause("etcd tag")
+        Some(
+            Finding::critical(Kind::VolumeTagWrong, message, next_step)
+                .of_volume(volume)
+                .with_cause(cause(volume, "etcd")),
+        )
     });
     findings.collect()
 }
@@ -53,17 +58,20 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
         return None;
     }
     let message = format!(
-        "EC2 deletes {} together with its control-plane node {}, for example when somebody replaces the control-plane \
-         node.",
+        "EC2 deletes {} as soon as its control-plane node {} is replaced.",
         described(volume),
         attachment.instance
     );
     let keep = keep_volume(context.shell, attachment);
-    let next_step = format!("Change that:\n{keep}");
-    Some(Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step).with_cause("attachment"))
+    let next_step = format!("Keep the volume:\n{keep}");
+    Some(
+        Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step)
+            .with_cause(cause(volume, "attachment"))
+            .obstacle_if(true),
+    )
 }
 
-pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Finding> {
+pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, volumes) in &cluster.etcd.volumes {
         if volumes.len() == 1 {
@@ -84,17 +92,14 @@ pub fn volume_duplicated(context: &Context, cluster: &ClusterBackups) -> Vec<Fin
             described.join(", "),
             if has_stray { " as soon as somebody adds a missing tag" } else { "" }
         );
-        let mut next_step = format!(
-            "Keep the volume of {key} with the right data, which is usually the attached one. If you keep another one, \
-             terminate the control-plane node afterwards."
-        );
+        let mut next_step = "Keep the one with the right data, which is usually the attached one.".to_owned();
         for kept in volumes.iter().filter(|one| one.state != VolumeState::Error) {
             let others = volumes.iter().filter(|volume| volume.id != kept.id);
             let mut commands = others.map(|volume| remove_from_cluster(context, volume));
             next_step += &format!("\nTo keep {}:\n{}", kept.id, commands.join(" && "));
         }
         let finding = Finding::critical(Kind::VolumeDuplicated, message, next_step);
-        findings.push(finding.of_member(key).with_cause("copy"));
+        findings.push(finding.of_member(key).with_cause(cause(volumes[0], "copy")).obstacle_if(!has_stray));
     }
     findings
 }
@@ -109,12 +114,12 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
     let next_step = match lost_target_tag(context, volume) {
         Some(tag) => {
             let command = create_tags(context.shell, [&volume.id], &[tag.clone()].into());
-            format!("Add the tag again. If it vanishes again, look for DeleteTags calls in CloudTrail:\n{command}")
+            format!("Add the tag again:\n{command}")
         }
         None => "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".to_owned(),
     };
     let finding = if context.is_unprepared() { Finding::warning } else { Finding::critical };
-    Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause("tag"))
+    Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause(cause(volume, "target")))
 }
 
 /// A target tag that the cluster's other volumes have, or that this one had. kops would remove any other.
@@ -132,7 +137,7 @@ fn tags_of_others<'a>(context: &'a Context, volume: &Volume) -> Vec<&'a Tags> {
     let cluster = owner(&volume.tags).and_then(|(name, _)| context.clusters.get(&name));
     cluster
         .into_iter()
-        .flat_map(ClusterBackups::volumes)
+        .flat_map(AuditedCluster::volumes)
         .filter(|other| other.id != volume.id)
         .map(|other| &other.tags)
         .collect()
@@ -148,7 +153,13 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let problem = wrong.problem();
     let message = format!("Control-plane nodes or kops may not find {name}: {problem}.");
     let next_step = wrong.next_step(&volume.id, context.shell);
-    Some(Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(problem))
+    let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(cause(volume, &problem));
+    Some(with_effect(finding, context, [volume]))
+}
+
+/// A cause that only the volumes of one cluster share.
+fn cause(volume: &Volume, what: &str) -> String {
+    format!("{:?} {what}", belongs_to(&volume.tags))
 }
 
 /// These findings have no cluster, because one volume stops the snapshots of all clusters.

@@ -1,9 +1,8 @@
 //! The audit says what is the case now, and what it hasn't looked at. No line contradicts another.
 
-use etcd_backup_core::backup::NoBackup;
 use etcd_backup_core::cluster::tags::RESTORE;
 use etcd_backup_core::settings::RecordsPlace;
-use etcd_backup_core::state_store::{StateStore, StateStoreWarning};
+use etcd_backup_core::state_store::StateStoreWarning;
 
 use super::*;
 use crate::finding::Severity;
@@ -15,7 +14,8 @@ pub fn assert_consistent(audit: &Audit) {
     assert!(audit.unchecked.iter().all(|line| text.contains(line)), "{text}");
     assert!(audit.findings.is_empty() || first_line.starts_with(&audit.worst.to_uppercase()), "{text}");
     for cluster in &audit.clusters {
-        let mut own = audit.findings.iter().filter(|finding| finding.cluster.as_ref() == Some(&cluster.cluster));
+        let mut own =
+            audit.findings.iter().filter(|finding| finding.all_clusters().any(|name| *name == cluster.cluster));
         assert!(cluster.restorable != Some(false) || own.any(|one| one.severity == Severity::Critical), "{text}");
         if first_line.starts_with("OK") {
             assert!(cluster.restorable == Some(true) && cluster.backups > 0 && cluster.down.is_none(), "{text}");
@@ -29,9 +29,8 @@ fn audited(has_stack: bool, store: StateStore, change: impl FnOnce(&mut Account)
     change(&mut account);
     let place = if has_stack { RecordsPlace::Table("restores".into()) } else { RecordsPlace::File("file".into()) };
     let settings = Settings { records: Some(place), ..Settings::read(&|_| None).unwrap() };
-    let mut context = Context::new(&settings, &SHELL, time(NOW), &account);
-    context.clusters.get_mut(&"k8s".into()).unwrap().state_store = store;
-    audit_in(&context)
+    account.state_stores.entry("k8s".into()).or_insert(store);
+    audit_in(&Context::new(&settings, &SHELL, time(NOW), &account))
 }
 
 /// The first word, whether the cluster can be restored, and the kinds of the findings.
@@ -46,14 +45,8 @@ fn of_main(account: &mut Account) -> impl Iterator<Item = &mut Volume> {
     account.volumes.iter_mut().filter(|volume| volume.id.as_str().starts_with("vol-main"))
 }
 
-/// The check has chosen this snapshot.
-fn planned_with(account: &mut Account, snapshot: &str) {
-    check(account).outcome.as_mut().unwrap().backup.id = BackupId::Snapshot(snapshot.into());
-}
-
 /// kops has created blank volumes for these members at this time. DLM has taken the later snapshots of them.
 fn blank(account: &mut Account, members: &str, at: &str) {
-    planned_with(account, "snap-main-a-21-06-00");
     for member in members.split(',') {
         let old = format!("vol-main-{member}");
         let volume = volume_of(account, &old);
@@ -82,24 +75,22 @@ fn paused_between_volumes(account: &mut Account) {
     restored(account, &[(Stage::ReplacingControlPlane, "22T07:25")]);
 }
 
-/// The check has found a doubtful backup of this time, and a restore was done at 06:40.
-fn doubtful_beside_restore(account: &mut Account, at: &str) {
-    restored(account, &[(Stage::CreatingVolumes, "22T06:35"), (Stage::Done, "22T06:40")]);
-    let doubtful = Doubtful { is_rival: false, backup: plan(at).backup, earlier: None };
-    check(account).outcome = Err(Problem::Backup(BackupError::Doubtful(doubtful.into())));
+/// kops has backed up `main` at this time. etcd-manager has created that etcd cluster at the other.
+fn backed_up(account: &mut Account, at: &str, created_at: &str) {
+    let files = [CREATED.to_owned(), SPEC.to_owned(), format!("{}-000042/_etcd_backup.meta", time(at))];
+    add_backup_store(account, files.into()).backup_stores[0].created_at = Some(time(created_at));
 }
 
-fn without_snapshots_and_state_store(account: &mut Account) {
-    account.policies.ours.clear();
-    account.snapshots.clear();
-    let why = NoBackup { lacks_state_store: true, ..NoBackup::default() };
-    check(account).outcome = Err(Problem::Backup(BackupError::NoBackup(why.into())));
+fn detach_two_restored_volumes(account: &mut Account) {
+    restored(account, &[(Stage::CreatingVolumes, "21T06:35"), (Stage::Done, "21T06:40")]);
+    of_main(account).for_each(|one| (one.is_from_snapshot, one.created) = (true, time("21T06:36")));
+    of_main(account).skip(1).for_each(|one| one.attachment = None);
 }
 
 #[test]
 fn with_a_stack() {
-    let cases: [(Change, &str, &str); 20] = [
-        (|_| {}, "OK, yes", "would lose the last 60 minutes"),
+    let cases: [(Change, &str, &str); 25] = [
+        (|_| {}, "OK, yes", "60 min ago"),
         // The first audits after the deployment
         (
             |account| {
@@ -126,8 +117,8 @@ fn with_a_stack() {
                 has_no_backup(account);
                 check(account).began_at = time("22T06:10");
             },
-            "No findings, unknown",
-            "have changed since the latest check",
+            "CRITICAL, no, not_restorable",
+            "The check of 2026-11-22 06:10 UTC found",
         ),
         (
             |account| of_main(account).for_each(|one| one.attachment.as_mut().unwrap().delete_on_termination = true),
@@ -135,11 +126,10 @@ fn with_a_stack() {
             "can't be restored",
         ),
         // Volumes
-        (|account| blank(account, "a,b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "would lose the last 3 hours"),
-        (|account| blank(account, "b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "So etcd has lost its quorum"),
-        (|account| blank(account, "b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "--snapshot-id snap-main-a"),
+        (|account| blank(account, "a,b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "3 h ago"),
+        (|account| blank(account, "b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "so etcd has lost its quorum"),
         (|account| blank(account, "b", "22T04:35"), "OK, yes", ""),
-        (|account| lose(account, &["vol-main-b", "vol-main-c"]), "CRITICAL, yes, volume_missing", "So etcd has lost"),
+        (|account| lose(account, &["vol-main-b", "vol-main-c"]), "CRITICAL, yes, volume_missing", "so etcd has lost"),
         (
             |account| {
                 // The cluster grows from one member to three.
@@ -182,8 +172,30 @@ fn with_a_stack() {
             "CRITICAL, yes, restore_unfinished",
             "between its old volumes and the new ones",
         ),
-        (|account| doubtful_beside_restore(account, "22T06:50"), "CRITICAL, no, not_restorable", ""),
-        (|account| doubtful_beside_restore(account, "22T06:30"), "No findings, unknown", ""),
+        (detach_two_restored_volumes, "WARNING, yes, etcd_warning", "main/c has a volume that isn't attached"),
+        // etcd begins anew, or stops.
+        (|account| backed_up(account, "22T07:15", "22T06:50"), "OK, yes", ""),
+        (|account| backed_up(account, "22T07:15", "22T07:10"), "CRITICAL, no, not_restorable", "began anew"),
+        (
+            |account| {
+                blank(account, "a,b,c", "22T07:05");
+                backed_up(account, "22T07:15", "01T00:00");
+            },
+            "CRITICAL, no, not_restorable",
+            "began anew at 2026-11-22 07:05",
+        ),
+        (|account| backed_up(account, "22T05:30", "01T00:00"), "OK, yes", ""),
+        (|account| backed_up(account, "22T05:29", "01T00:00"), "CRITICAL, yes, state_store_unsafe", "has stopped"),
+        (
+            |account| {
+                backed_up(account, "22T03:30", "01T00:00");
+                let store = account.state_stores.values_mut().next().unwrap();
+                store.backup_stores[0].backup_interval = Some(SignedDuration::from_hours(1));
+            },
+            "OK, yes",
+            "",
+        ),
+        (|account| lose(account, &["vol"]), "CRITICAL, no, volume_missing", "explain deleted-cluster"),
     ];
     for (change, expected, words) in cases {
         let audit = audited(true, StateStore::default(), change);
@@ -194,16 +206,15 @@ fn with_a_stack() {
 
 #[test]
 fn without_a_stack() {
-    let cases: [(Change, &str, &str); 6] = [
+    let cases: [(Change, &str, &str); 5] = [
         (|account| account.policies.ours.clear(), "WARNING, yes, policy_missing", "Nothing takes snapshots"),
         (
             |account| {
                 account.policies.ours[0].state = "DISABLED".to_owned();
                 remove_since(account, "vol", "19T00:00");
-                planned_with(account, "snap-main-a-18-06-00");
             },
             "WARNING, yes, policy_missing",
-            "has no snapshot since",
+            "No snapshot since the run",
         ),
         (
             |account| {
@@ -213,15 +224,16 @@ fn without_a_stack() {
             "CRITICAL, no, not_restorable, policy_missing",
             "",
         ),
-        (without_snapshots_and_state_store, "WARNING, unknown, not_restorable, policy_missing", "--state"),
         (
             |account| {
-                without_snapshots_and_state_store(account);
                 account.with_control_plane.insert("k8s".into());
+                account.policies.ours.clear();
                 account.volumes.clear();
+                account.snapshots.clear();
+                has_no_backup(account);
             },
-            "CRITICAL, unknown, volume_missing, not_restorable, policy_missing",
-            "It has no snapshot, and it is unknown whether kops has backups.",
+            "CRITICAL, no, volume_missing, policy_missing",
+            "kops's backups weren't searched",
         ),
         (paused_between_volumes, "CRITICAL, yes, restore_unfinished", "etcd-backup status k8s"),
     ];
@@ -235,10 +247,16 @@ fn without_a_stack() {
 #[test]
 fn the_state_store_overrules_a_good_check() {
     let denied = AwsError::permanent("s3:GetObject", "denied");
+    let outage = AwsError::transient("s3:ListBucket", "no answer");
     let elsewhere = StateStoreWarning::BackupsElsewhere("main".into(), "s3://other".to_owned());
     let searched = vec![S3Prefix::parse("s3://store").unwrap()];
     for (store, expected, words) in [
-        (StateStore { failure: Some(denied), ..StateStore::default() }, "No findings, yes", "s3:GetObject"),
+        (
+            StateStore { failure: Some(denied), ..StateStore::default() },
+            "WARNING, yes, state_store_unsafe",
+            "s3:GetObject",
+        ),
+        (StateStore { failure: Some(outage), ..StateStore::default() }, "No findings, yes", "s3:ListBucket"),
         (StateStore { warnings: vec![elsewhere], ..StateStore::default() }, "No findings, yes", "s3://other"),
         (StateStore { searched, ..StateStore::default() }, "CRITICAL, no, state_store_unsafe", "has no files"),
     ] {
@@ -246,6 +264,20 @@ fn the_state_store_overrules_a_good_check() {
         assert_eq!(outline(&audit), expected, "{}", audit.text);
         assert!(audit.text.contains(words), "{}", audit.text);
     }
+}
+
+#[test]
+fn a_cluster_that_was_deleted_days_ago_leaves_no_doubt() {
+    let mut account = healthy("a");
+    account.volumes.clear();
+    let text = audit(&account, "27T07:30").text;
+    assert!(text.starts_with("OK") && text.contains("etcd-backup prune k8s --region eu-west-2 --deleted"), "{text}");
+}
+
+#[test]
+fn without_a_cluster_nobody_is_told_to_create_a_policy() {
+    let audit = audited(false, StateStore::default(), |account| *account = Account::default());
+    assert!(audit.findings.is_empty() && audit.text.starts_with("No clusters were found"), "{}", audit.text);
 }
 
 /// 300 clusters whose snapshots of today are missing.
@@ -275,8 +307,7 @@ fn a_disabled_policy_names_all_clusters_that_lack_snapshots() {
     (policy.state, policy.status_message) = ("DISABLED".into(), "DISABLED".into());
     let audit = audit(&account, NOW);
     assert_eq!(Vec::from_iter(audit.findings.iter().map(|finding| finding.clusters.len())), [300]);
-    for words in ["its state is DISABLED. So main/a of k000", "297 other clusters: k003, ", "Do the same for the rest"]
-    {
+    for words in ["its state is DISABLED.\nNo snapshot since", "k000, k001, ", " and 290 more"] {
         assert!(audit.text.contains(words), "{words}: {}", audit.text);
     }
     assert!(audit.text.lines().count() < 70, "{}", audit.text);
@@ -286,7 +317,7 @@ fn a_disabled_policy_names_all_clusters_that_lack_snapshots() {
 fn one_failure_of_dlm_is_one_finding_for_all_clusters() {
     let audit = audit(&without_the_last_run(), NOW);
     assert_eq!(Vec::from_iter(audit.findings.iter().map(|finding| finding.clusters.len())), [300]);
-    assert!(audit.text.starts_with("CRITICAL: snapshot missing for 300 clusters"), "{}", audit.text);
-    assert_eq!(audit.text.matches("why DLM failed").count(), 1);
+    assert!(audit.text.contains("CRITICAL  300 clusters  snapshot_missing"), "{}", audit.text);
+    assert_eq!(audit.text.matches("Take snapshots now").count(), 1);
     assert!(audit.text.lines().count() < 70, "{}", audit.text);
 }

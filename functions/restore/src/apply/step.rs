@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::backup::Backup;
 use etcd_backup_core::cluster::tags::{NAME, RESTORE, Tags, UNUSED};
-use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState, has_etcd_tag};
+use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState, has_etcd_tag, is_quorum};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::restore::{Creation, Leftovers, Problem, Restore, Stage, Step, Wait};
 use etcd_backup_core::settings::Settings;
@@ -246,8 +246,8 @@ pub fn unattached(restore: &Restore, inventory: &Inventory) -> BTreeSet<MemberKe
 ///
 /// The other etcd clusters may be guessed from snapshots, so control-plane nodes may never look for their volumes.
 fn has_quorum(restore: &Restore, unattached: &BTreeSet<MemberKey>) -> bool {
-    let is_main = |key: &&MemberKey| key.is_main();
-    unattached.iter().filter(is_main).count() * 2 < restore.volumes.keys().filter(is_main).count()
+    let main = restore.volumes.keys().filter(|key| key.is_main());
+    is_quorum(main.clone().filter(|key| !unattached.contains(key)).count(), main.count())
 }
 
 /// The etcd clusters that kops will back up, each with its newest backup since etcd was started.

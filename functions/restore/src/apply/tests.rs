@@ -308,7 +308,7 @@ fn a_cancelled_restore_only_deletes_its_own_unused_things() {
 
 /// What the status says that a restore is doing, and its warnings.
 fn status_of(state: &State) -> String {
-    let record = Record { locked_until: Some(state.now), ..Record::default() };
+    let record = Record { leased_until: Some(state.now), ..Record::default() };
     let report = Report {
         action: Action::Status,
         shell: &Shell::new("z1".into()),

@@ -19,14 +19,14 @@ use crate::inventory::Inventory;
 use crate::report::Report;
 use crate::{Context, obstacles};
 
-/// How long a write to the record locks it. If an invocation is killed, the next one resumes within a minute.
-const LOCK: SignedDuration = SignedDuration::from_secs(50);
-const LOCK_RENEWED_EVERY: Duration = Duration::from_secs(10);
+/// How long a write to the record leases it. If an invocation is killed, the next one resumes within a minute.
+const LEASE: SignedDuration = SignedDuration::from_secs(50);
+const LEASE_RENEWED_EVERY: Duration = Duration::from_secs(10);
 /// A step only changes the cluster for this time after it was decided. Then it is decided again.
 const READ_VALID_FOR: SignedDuration = SignedDuration::from_mins(5);
 /// The time before a step is repeated. EC2 may need some seconds to show a change.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
-/// A long wait makes fewer calls. This must stay well below [`LOCK`].
+/// A long wait makes fewer calls. This must stay well below [`LEASE`].
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Works on the unfinished restore of a record, until it is over or has a problem, the time is up, or another
@@ -52,7 +52,7 @@ pub async fn work(
 struct Worker<'a> {
     context: Context<'a>,
     restore: Restore,
-    /// The version, the lock and the earlier restores.
+    /// The version, the lease and the earlier restores.
     rest_of_record: Record<Restore>,
     backup: Option<OpenBackup>,
 }
@@ -91,7 +91,7 @@ impl Worker<'_> {
                 Err(_time_is_up) => break,
             }
         }
-        self.rest_of_record.locked_until = Some(Timestamp::now());
+        self.rest_of_record.leased_until = Some(Timestamp::now());
         let record = self.record();
         if self.context.save_with_retry(&record).await? && !self.restore.is_running() {
             announce(self.context, &record).await;
@@ -136,7 +136,7 @@ impl Worker<'_> {
         let context = self.context;
         let restore = self.restore.clone();
         let read_at = Timestamp::now();
-        let decided = self.keep_locked(decide(context, &restore), || None).await?;
+        let decided = self.keep_leased(decide(context, &restore), || None).await?;
         let (step, inventory) = decided?;
         // The computer may have slept during any call. Then the next step must not count as progress.
         if self.is_idle() {
@@ -170,7 +170,7 @@ impl Worker<'_> {
         let expected = write::bytes_to_transfer(&step, &copy, backup.is_some());
         let transferred = || (expected > 0).then(|| (aws.transferred_bytes(), expected));
         let work = act::take(context, step, &mut copy, inventory, backup);
-        let result = self.keep_locked(work, transferred).await?;
+        let result = self.keep_leased(work, transferred).await?;
         // Even if the step has failed, some of its volumes may exist.
         self.restore = Restore { progressed_at: self.restore.progressed_at, ..copy };
         Ok(result?)
@@ -203,9 +203,9 @@ impl Worker<'_> {
         }
     }
 
-    /// Saves the record, and locks it.
+    /// Saves the record, and renews its lease.
     async fn save(&mut self) -> Result<(), Interruption> {
-        self.rest_of_record.locked_until = Some(Timestamp::now() + LOCK);
+        self.rest_of_record.leased_until = Some(Timestamp::now() + LEASE);
         let mut record = self.record();
         if !self.context.records.save(&mut record).await? {
             return Err(Interruption::TakenOver);
@@ -214,15 +214,15 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Keeps the record locked during some work, and writes to it how far a transfer is, if the work is one.
-    async fn keep_locked<T>(
+    /// Keeps the lease during some work, and writes to it how far a transfer is, if the work is one.
+    async fn keep_leased<T>(
         &mut self,
         work: impl Future<Output = T>,
         transferred: impl Fn() -> Option<(u64, u64)>,
     ) -> Result<T, Interruption> {
         let mut work = pin!(work);
         loop {
-            if let Ok(done) = timeout(LOCK_RENEWED_EVERY, &mut work).await {
+            if let Ok(done) = timeout(LEASE_RENEWED_EVERY, &mut work).await {
                 return Ok(done);
             }
             let transferred = transferred();
@@ -236,9 +236,9 @@ impl Worker<'_> {
             }
             self.restore.transferred = transferred;
             // A transfer takes long and doesn't touch the cluster.
-            let needs_lock = self.restore.transferred.is_none();
+            let needs_lease = self.restore.transferred.is_none();
             match self.save().await {
-                Err(Interruption::Problem(problem)) if !needs_lock && problem.outage().is_some() => {}
+                Err(Interruption::Problem(problem)) if !needs_lease && problem.outage().is_some() => {}
                 saved => saved?,
             }
         }

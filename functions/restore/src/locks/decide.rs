@@ -9,23 +9,23 @@ use etcd_backup_core::restore::Kept;
 use jiff::{SignedDuration, Timestamp};
 
 /// A cluster whose snapshots may be locked.
-pub struct Situation<'a> {
+pub struct Lockable<'a> {
     pub backups: &'a Backups,
     /// The snapshots that the main schedule of our DLM policy has taken.
     pub daily: &'a BTreeSet<BackupId>,
     /// How long DLM keeps those.
     pub retention: Option<SignedDuration>,
-    /// Whether it still has autoscaling groups, but no volume of `main`.
-    pub is_lost: bool,
+    /// The scheduled time of DLM's latest run that must have begun by now.
+    pub latest_run: Option<Timestamp>,
     pub locks: &'a Locks,
-    /// The long lock of an earlier check. It may have ended since.
+    /// The long lock of an earlier daily run. It may have ended since.
     pub kept: Option<&'a Kept>,
     pub mode: LockMode,
     pub now: Timestamp,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum LockStep {
     /// Read this backup, and then decide again.
     Read(Backup),
     Lock {
@@ -38,51 +38,61 @@ pub enum Step {
     Nothing,
 }
 
-impl Situation<'_> {
-    pub fn next_step(&self) -> Step {
-        let backups = self.backups;
-        let read = self.filter(|backup| backups.known.contains_key(&backup.id));
-        if let Next::Take(newest, own) = read.newest() {
-            match backups.doubt(newest) {
-                Doubt::Unknown(older) => return Step::Read(older.clone()),
-                Doubt::Yes(last) => {
-                    return self.keep_last(|backup| {
-                        last.is_some_and(|last| backup.at <= last.at)
-                            && backups.metadata(backup).is_none_or(|earlier| own.is_other_cluster(earlier))
-                    });
-                }
-                Doubt::No => {}
-            }
+impl Lockable<'_> {
+    /// If the latest run has left no good snapshot that isn't doubtful, the newest one that is gets the long lock.
+    pub fn next_step(&self) -> LockStep {
+        let read = self.filter(|backup| self.backups.known.contains_key(&backup.id));
+        let undoubted = match self.undoubted_snapshots(&read) {
+            Ok(snapshots) => snapshots,
+            Err(unread) => return LockStep::Read(unread.clone()),
+        };
+        let is_of_run = |backup: &&Backup| self.latest_run.is_none_or(|run| backup.at >= run);
+        // One that EC2 is still writing may turn out good.
+        let is_run_good = self.backups.all.iter().filter(is_of_run).any(|backup| backup.is_pending)
+            || undoubted.all.iter().filter(is_of_run).any(|backup| undoubted.metadata(backup).is_some());
+        let step = match undoubted.newest() {
+            _ if is_run_good => self.lock_daily(&read),
+            Next::Read(backup) => Some(LockStep::Read(backup.clone())),
+            Next::Take(backup, metadata) => self.keep(backup, metadata),
+            Next::Nothing => None,
+        };
+        step.unwrap_or(LockStep::Nothing)
+    }
+
+    /// The snapshots, without those from after a loss of etcd's data. The error is a backup to read first.
+    fn undoubted_snapshots(&self, read: &Backups) -> Result<Backups, &Backup> {
+        let snapshots = self.filter(|backup| backup.id.snapshot().is_some());
+        let Next::Take(newest, own) = read.newest() else {
+            return Ok(snapshots);
+        };
+        match self.backups.doubt(newest) {
+            Doubt::Unknown(older) => Err(older),
+            Doubt::No => Ok(snapshots),
+            Doubt::Yes(last) => Ok(snapshots.filter(|backup| {
+                last.is_some_and(|last| backup.at <= last.at)
+                    && snapshots.metadata(backup).is_none_or(|earlier| own.is_other_cluster(earlier))
+            })),
         }
-        if self.is_lost { self.keep_last(|_| true) } else { self.lock_daily(&read).unwrap_or(Step::Nothing) }
     }
 
     fn filter(&self, condition: impl Fn(&Backup) -> bool) -> Backups {
         self.backups.filter(|backup| !backup.is_pending && !backup.is_from_future(self.now) && condition(backup))
     }
 
-    /// Gives a long lock to the good snapshot with the newest data from before a loss.
-    fn keep_last(&self, is_from_before: impl Fn(&Backup) -> bool) -> Step {
-        match self.filter(|backup| backup.id.snapshot().is_some() && is_from_before(backup)).newest() {
-            Next::Read(backup) => Step::Read(backup.clone()),
-            Next::Take(backup, metadata) => self.keep(backup, metadata).unwrap_or(Step::Nothing),
-            Next::Nothing => Step::Nothing,
-        }
-    }
-
-    fn keep(&self, backup: &Backup, metadata: &BackupMetadata) -> Option<Step> {
+    /// Gives the long lock to a snapshot, unless its loss has had one.
+    fn keep(&self, backup: &Backup, metadata: &BackupMetadata) -> Option<LockStep> {
         if self.kept.is_some_and(|kept| kept.is_after(backup, metadata)) {
             return None;
         }
         let snapshot = backup.id.snapshot()?.clone();
         Some(match self.mode.for_long_lock(self.locks.get(&snapshot)) {
-            Some(mode) => Step::Lock { snapshot, mode, days: LONG_LOCK_DAYS },
-            None => Step::AlreadyKept(snapshot),
+            Some(mode) => LockStep::Lock { snapshot, mode, days: LONG_LOCK_DAYS },
+            None => LockStep::AlreadyKept(snapshot),
         })
     }
 
     /// Locks one good snapshot of the latest run. `read` are the backups that somebody has read.
-    fn lock_daily(&self, read: &Backups) -> Option<Step> {
+    fn lock_daily(&self, read: &Backups) -> Option<LockStep> {
         let backups = self.backups;
         let daily = self.filter(|backup| self.daily.contains(&backup.id)).all;
         let latest = daily.first()?.at;
@@ -103,9 +113,9 @@ impl Situation<'_> {
         let latest_end = backup.at + self.retention? - days(1);
         let days = (1..=DAILY_LOCK_DAYS).rfind(|count| self.now + days(*count) <= latest_end)?;
         if is_unread(backup) {
-            return Some(Step::Read(backup.clone()));
+            return Some(LockStep::Read(backup.clone()));
         }
-        Some(Step::Lock { snapshot: backup.id.snapshot()?.clone(), mode: self.mode, days })
+        Some(LockStep::Lock { snapshot: backup.id.snapshot()?.clone(), mode: self.mode, days })
     }
 }
 
@@ -123,15 +133,15 @@ mod tests {
     /// Daily snapshots, newest first, of members that are separated by spaces. The newest are an hour old.
     ///
     /// `A` and `B` are good and belong to the Kubernetes cluster with this id, and `a` has data that is 10 days old.
-    /// `H` is an hourly `A`. `x` is damaged, `?` was never read, and `p` is pending.
+    /// `H` is an hourly `A`. `x` is damaged, `?` was never read, `p` is pending, and `-` doesn't exist.
     ///
-    /// `facts` are words: `lost`; the days of the retention; `kept`, if that was yesterday; and a lock of `0-0` or
+    /// `facts` are words: the days of the retention; `kept`, if that was two days ago; and a lock of `0-0` or
     /// `0-1` that began yesterday, as in `0-1:governance:7`.
     fn step(members: &str, facts: &str) -> String {
         let mut backups = Backups::default();
         let mut daily = BTreeSet::new();
         for (member, letters) in (0..).zip(members.split(' ')) {
-            for (day, letter) in (0..).zip(letters.chars()) {
+            for (day, letter) in (0..).zip(letters.chars()).filter(|(_, letter)| *letter != '-') {
                 let id = BackupId::Snapshot(format!("{member}-{day}").into());
                 let at = NOW - HOUR - days(day) - SignedDuration::from_secs(member);
                 let data_at = at - days(if letter == 'a' { 10 } else { 0 });
@@ -160,22 +170,22 @@ mod tests {
             let (id, mode, count) = fact.split(':').collect_tuple()?;
             Some((id.into(), Lock { mode: mode.parse().ok()?, since, until: since + days(count.parse().ok()?) }))
         };
-        let kept = Kept { snapshot: "any".into(), at: since };
-        let situation = Situation {
+        let kept = Kept { snapshot: "any".into(), at: since - days(1) };
+        let lockable = Lockable {
             backups: &backups,
             daily: &daily,
             retention: Some(days(facts.split(' ').find_map(|fact| fact.parse().ok()).unwrap_or(14))),
-            is_lost: facts.contains("lost"),
+            latest_run: Some(NOW - HOUR - TAKEN_TOGETHER),
             locks: &facts.split(' ').filter_map(lock).collect(),
             kept: facts.contains("kept").then_some(&kept),
             mode: LockMode::Governance,
             now: NOW,
         };
-        match situation.next_step() {
-            Step::Read(backup) => format!("read {}", backup.id),
-            Step::Lock { snapshot, mode, days } => format!("{snapshot}:{mode}:{days}"),
-            Step::AlreadyKept(snapshot) => format!("{snapshot} is kept"),
-            Step::Nothing => "nothing".to_owned(),
+        match lockable.next_step() {
+            LockStep::Read(backup) => format!("read {}", backup.id),
+            LockStep::Lock { snapshot, mode, days } => format!("{snapshot}:{mode}:{days}"),
+            LockStep::AlreadyKept(snapshot) => format!("{snapshot} is kept"),
+            LockStep::Nothing => "nothing".to_owned(),
         }
     }
 
@@ -186,7 +196,6 @@ mod tests {
             ("?A ?A", "", "read 0-0"),
             ("xA ?A", "", "read 1-0"),
             ("xA AA", "", "1-0:governance:7"),
-            ("xA xA", "", "nothing"),
             ("aa AA", "", "1-0:governance:7"),
             ("AA AA", "0-1:governance:7", "0-0:governance:7"),
             ("AA AA", "0-0:governance:1", "nothing"),
@@ -199,7 +208,6 @@ mod tests {
             ("A", "8", "0-0:governance:6"),
             ("A", "3", "0-0:governance:1"),
             ("A", "2", "nothing"),
-            ("?", "2", "nothing"),
             ("pA", "3", "nothing"),
         ] {
             assert_eq!(step(members, facts), expected, "{members}, {facts}");
@@ -209,13 +217,17 @@ mod tests {
     #[test]
     fn after_a_loss_the_last_good_snapshot_is_locked_once() {
         for (members, facts, expected) in [
-            ("HA", "lost 2", "0-0:governance:90"),
-            ("?A", "lost", "read 0-0"),
-            ("xA", "lost", "0-1:governance:90"),
-            ("aa xA", "lost", "1-1:governance:90"),
-            ("xx", "lost", "nothing"),
+            // The volumes are lost.
+            ("-HA", "2", "0-1:governance:90"),
+            ("-?A", "", "read 0-1"),
+            ("-xA", "", "0-2:governance:90"),
+            ("-aa -xA", "", "1-2:governance:90"),
+            ("-xx", "", "nothing"),
+            // The data is destroyed on volumes that stay.
+            ("xA xA", "", "0-1:governance:90"),
+            // etcd has begun anew.
             ("BAA", "", "0-1:governance:90"),
-            ("BBxA", "lost", "0-3:governance:90"),
+            ("BBxA", "", "0-3:governance:90"),
             ("B?A", "", "read 0-1"),
             // After a week, the new cluster counts.
             ("BBBBBBBBBA", "", "0-0:governance:7"),
@@ -225,9 +237,9 @@ mod tests {
             ("BA", "0-1:governance:90", "0-1 is kept"),
             ("BA", "0-1:governance:365", "0-1 is kept"),
             // Somebody has ended the lock. Only a later loss gets another one.
-            ("BA", "kept", "nothing"),
-            ("a", "lost kept", "nothing"),
-            ("AA", "lost kept", "0-0:governance:90"),
+            ("BBA", "kept", "nothing"),
+            ("-a", "kept", "nothing"),
+            ("-AA", "kept", "0-1:governance:90"),
         ] {
             assert_eq!(step(members, facts), expected, "{members}, {facts}");
         }

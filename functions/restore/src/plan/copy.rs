@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::backup::{Backup, BackupWarning, Backups, Doubtful};
-use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState};
+use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, is_quorum};
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::restore::{Event, Problem, Warning};
 
@@ -52,10 +52,11 @@ pub fn warnings(copies: &Copies, backups: &Backups) -> Vec<Warning> {
 pub fn check(copies: &Copies, members: &BTreeSet<MemberKey>, warnings: &mut Vec<Warning>) -> Result<Backup, Problem> {
     let has_copy = |key: &MemberKey| copies.contains_key(key);
     let (with, without): (Vec<_>, Vec<_>) = members.iter().cloned().partition(has_copy);
-    let of_main = |keys: &[MemberKey]| keys.iter().filter(|key| key.is_main()).count();
+    let is_main = |key: &&MemberKey| key.is_main();
+    let has_quorum = is_quorum(with.iter().filter(is_main).count(), members.iter().filter(is_main).count());
     let newest = backups_of_main(copies).into_iter().max_by_key(|backup| backup.at);
     let backup = match newest {
-        Some(backup) if of_main(&with) > of_main(&without) => backup,
+        Some(backup) if has_quorum => backup,
         _ => return Err(Problem::TooFewCopies(without)),
     };
     warnings.push(Warning::Copies);

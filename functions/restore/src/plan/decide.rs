@@ -47,10 +47,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     warnings.extend(unfinished.take(3).map(Warning::TakesOver));
     let is_restored = |name: &_| keys.iter().any(|key| key.etcd_cluster == *name);
     warnings.extend(inventory.state_store.check(is_restored, now)?.into_iter().map(Warning::StateStore));
-    let has_groups = inventory.groups.iter().any(|group| group.runs_etcd);
-    let cluster = &situation.event.cluster;
-    let state =
-        ClusterState::of(cluster, &inventory.volumes, has_groups, &inventory.state_store, &situation.backups, now);
+    let state = situation.health(now).state().clone();
     let plan = Plan {
         id: RestoreId::random(),
         event: situation.event.clone(),

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use etcd_backup_aws::dlm::Policy;
 use etcd_backup_core::backup::{Backup, Backups};
 use etcd_backup_core::cluster::{Cluster, Volume, by_member};
+use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::restore::{Data, Event, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{MemberSpec, Spec};
+use jiff::Timestamp;
 
 use super::copy::Copies;
 use crate::inventory::Inventory;
@@ -59,6 +61,20 @@ impl Situation<'_> {
     pub fn cluster(&self) -> Cluster<'_> {
         let inventory = &self.inventory;
         Cluster::find(&self.event.cluster, &inventory.volumes, &inventory.snapshots)
+    }
+
+    pub fn health(&self, now: Timestamp) -> Health {
+        let inventory = &self.inventory;
+        Health::of(&Observation {
+            name: &self.event.cluster,
+            volumes: inventory.volumes.iter().collect(),
+            etcd: &self.cluster(),
+            nodes: &inventory.control_plane_nodes,
+            has_groups: inventory.groups.iter().any(|group| group.runs_etcd),
+            state_store: &inventory.state_store,
+            backups: &self.backups,
+            now,
+        })
     }
 
     /// The volumes that have the etcd tag or the `Name` of a member.

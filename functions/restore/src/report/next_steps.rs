@@ -1,5 +1,6 @@
 //! What people should do before, during and after a restore.
 
+use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list, more};
 use etcd_backup_core::ids::{BackupId, MAIN};
@@ -48,8 +49,9 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         Some(ClusterState::Lost | ClusterState::BetweenVolumes { .. }) => true,
         // After a restore that is done, volumes that only aren't attached need no other one. Its warnings say why.
         Some(ClusterState::NoQuorum(down)) => {
+            let members = restore.plan.members_of(&MAIN.into()).count();
             let useless = down.values().filter(|lack| **lack != Lack::Detached).count();
-            restore.stage != Stage::Done || useless * 2 >= restore.plan.members_of(&MAIN.into()).count()
+            restore.stage != Stage::Done || !is_quorum(members.saturating_sub(useless), members)
         }
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,
         _ => false,

@@ -158,35 +158,37 @@ impl Backups {
         let Some(own) = self.metadata(backup) else {
             return Doubt::No;
         };
-        let helps = |older: &&Backup| {
-            let is_unread = !older.is_pending && !self.known.contains_key(&older.id);
-            older.at < backup.at && self.is_compared(own, older) && (is_unread || self.metadata(older).is_some())
-        };
-        let older: Vec<&Backup> = self.all.iter().filter(helps).collect();
-        let is_near = |older: &&&Backup| backup.at.duration_since(older.at) <= COMPARED_WITHIN;
-        if let Some(oldest) = older.iter().take_while(is_near).last()
-            && self.metadata(oldest).is_none()
-        {
-            return Doubt::Unknown(oldest);
+        let is_unread = |older: &Backup| !older.is_pending && !self.known.contains_key(&older.id);
+        // The backups that are good or may be, newest first.
+        let mut older = Vec::from_iter(self.all.iter().filter(|one| one.at < backup.at && self.is_compared(own, one)));
+        older.retain(|older| is_unread(older) || self.metadata(older).is_some());
+        let is_of_week = |older: &&Backup| backup.at.duration_since(older.at) <= COMPARED_WITHIN;
+
+        let oldest_of_week = older.iter().copied().take_while(is_of_week).last();
+        if let Some(unread) = oldest_of_week.filter(|oldest| is_unread(oldest)) {
+            return Doubt::Unknown(unread);
         }
         if !self.is_doubtful(backup) {
             return Doubt::No;
         }
         // A restore may have brought the earlier cluster back, so that it has newer backups than before its first loss.
-        if let Some(first) = older.iter().take_while(|older| !self.is_restored_between(older, backup)).last()
-            && backup.at.duration_since(first.at) <= COMPARED_WITHIN
-            && self.metadata(first).is_none()
-        {
-            return Doubt::Unknown(first);
+        let first_since_restore = older.iter().copied().take_while(|one| !self.is_restored_between(one, backup)).last();
+        if let Some(unread) = first_since_restore.filter(is_of_week).filter(|first| is_unread(first)) {
+            return Doubt::Unknown(unread);
         }
-        let is_earlier = |older: &&Backup| {
+        self.last_before_loss(own, &older)
+    }
+
+    /// Bisects the `older` backups for the last good one of another Kubernetes cluster than `own`.
+    fn last_before_loss<'a>(&self, own: &BackupMetadata, older: &[&'a Backup]) -> Doubt<'a> {
+        let is_of_earlier_cluster = |older: &&Backup| {
             self.metadata(older).is_some_and(|metadata| own.is_other_cluster(metadata)) && !self.is_doubtful(older)
         };
-        let earlier = older.iter().position(is_earlier).unwrap_or(older.len());
-        let unread: Vec<_> = older[..earlier].iter().rev().take_while(|older| self.metadata(older).is_none()).collect();
-        match unread.get(unread.len() / 2) {
+        let known = older.iter().position(is_of_earlier_cluster).unwrap_or(older.len());
+        let unread_after: Vec<_> = older[..known].iter().rev().take_while(|one| self.metadata(one).is_none()).collect();
+        match unread_after.get(unread_after.len() / 2) {
             Some(middle) => Doubt::Unknown(middle),
-            None => Doubt::Yes(older.get(earlier).copied()),
+            None => Doubt::Yes(older.get(known).copied()),
         }
     }
 

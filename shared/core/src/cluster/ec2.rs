@@ -133,12 +133,14 @@ impl Snapshot {
 }
 
 /// An instance that runs an API server, and isn't terminated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlPlaneNode {
     /// Whether EC2 is terminating it. Otherwise it is running, starting or stopped.
     pub is_terminating: bool,
     /// Whether it runs etcd. Nodes that only run an API server don't.
     pub runs_etcd: bool,
+    /// The volumes that it has attached.
+    pub volumes: Vec<VolumeId>,
 }
 
 /// An autoscaling group of a cluster's control-plane nodes.

@@ -28,6 +28,11 @@ pub const ROLE_CONTROL_PLANE: &str = "k8s.io/role/control-plane";
 /// `kops update cluster` finds a volume by its name.
 pub const NAME: &str = "Name";
 
+/// The beginning of the tags that name the claim and the PersistentVolume of a volume, with CSI and before it.
+pub const CREATED_FOR: &str = "kubernetes.io/created-for/";
+/// The CSI driver adds this tag even if it is told to leave those out.
+const CSI_VOLUME_NAME: &str = "CSIVolumeName";
+
 /// The prefix of all tags that this project writes.
 pub const OURS: &str = "etcd-backup/";
 /// On the snapshots of a restore, and on its volumes until they get the tags of their member: the id of the restore.
@@ -52,6 +57,11 @@ pub fn is_needed_by_kops(key: &str) -> bool {
     [NAME, CLUSTER, ROLE_MASTER, ROLE_CONTROL_PLANE].contains(&key)
         || key.starts_with(ETCD)
         || key.starts_with(CLUSTER_OWNED)
+}
+
+/// Whether Kubernetes has created a volume with these tags for a pod.
+pub fn is_of_pod(tags: &Tags) -> bool {
+    tags.keys().any(|key| key.starts_with(CREATED_FOR) || key == CSI_VOLUME_NAME)
 }
 
 /// The [`NAME`] that kops gives to a member's volume.

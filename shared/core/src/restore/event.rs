@@ -21,6 +21,8 @@ pub enum Action {
     List,
     /// Show what a restore would do.
     Plan,
+    /// Find out whether a restore would work, and record that for the audit.
+    Check,
     /// With `restore_id`, apply that plan or resume that restore. Without it, make a plan, and apply it if the
     /// cluster is lost. Only an event without an action may leave the id out.
     #[default]
@@ -100,7 +102,7 @@ impl Event {
             "restore_id needs the action restore, status or cancel"
         } else if has_id && has_options {
             "restore_id can only be combined with action. The plan or restore already has its other options"
-        } else if has_options && matches!(self.action, Status | Cancel | List | Backup) {
+        } else if has_options && matches!(self.action, Status | Cancel | List | Backup | Check) {
             "at, backup, copy, zones and kms_key_id are options of a plan, so this action doesn't take them"
         } else if !has_id && has_action && self.action == Restore {
             "the action restore needs a restore_id. Make a plan with the action plan, and name its id"
@@ -157,6 +159,7 @@ impl Event {
     fn words(&self) -> ShellCommand {
         let name = match self.action {
             Action::Plan => "restore",
+            Action::Check => "audit",
             action => action.into(),
         };
         let mut command = ShellCommand::new("etcd-backup").words(name).arg(&self.cluster);
@@ -195,7 +198,7 @@ mod tests {
         };
         let at = "2026-11-22T00:00:00Z";
         insta::assert_snapshot!(error(json!({"control_plane_nodes": "replace"})), @"control_plane_nodes: unknown field `control_plane_nodes`, expected one of `cluster`, `action`, `at`, `backup`, `copy`, `zones`, `kms_key_id`, `restore_id`, `all`");
-        insta::assert_snapshot!(error(json!({"action": "undo"})), @"action: unknown variant `undo`, expected one of `list`, `plan`, `restore`, `status`, `cancel`, `drill`, `backup`");
+        insta::assert_snapshot!(error(json!({"action": "undo"})), @"action: unknown variant `undo`, expected one of `list`, `plan`, `check`, `restore`, `status`, `cancel`, `drill`, `backup`");
         insta::assert_snapshot!(error(json!({"cluster": "*"})), @"cluster: expected the cluster's name, for example k8s.mycompany.tld");
         insta::assert_snapshot!(error(json!({"backup": "snap-1", "at": at})), @"backup can't be combined with at, because it names a single backup");
         insta::assert_snapshot!(error(json!({"backup": "snap-1", "copy": true})), @"copy needs a snapshot of every member. To copy the volumes that a restore has replaced, write its id in the field backup. Otherwise use at instead of backup");

@@ -6,7 +6,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::event::Event;
-use super::problem::Problem;
 use super::record::Record;
 use super::warning::Warning;
 use crate::backup::{Backup, BackupMetadata};
@@ -118,41 +117,6 @@ pub struct MovedVolume {
     pub instance: Option<InstanceId>,
     /// The name of its VolumeAttachment in the backup. Without CSI, there is none.
     pub attachment: Option<String>,
-}
-
-/// A daily check: a plan that nobody applies.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Check {
-    /// The event that makes the same plan.
-    pub event: Event,
-    pub began_at: Timestamp,
-    /// [`Problem::CheckUnfinished`] until it is over, so that a check that crashes counts as failed.
-    pub outcome: Result<Plan, Problem>,
-    pub locking: Locking,
-}
-
-/// What a check has done about snapshot locks. Only EC2 knows which locks exist now.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Locking {
-    /// The latest long lock, of this check or an earlier one.
-    pub kept: Option<Kept>,
-    /// Why this check could not lock a snapshot.
-    pub failure: Option<Problem>,
-}
-
-/// The last good snapshot before a loss, which has got a long lock.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
-    pub snapshot: SnapshotId,
-    /// When the check locked it.
-    pub at: Timestamp,
-}
-
-impl Kept {
-    /// Whether the data in a backup is older than this lock, so that it isn't from before another loss.
-    pub fn is_after(&self, backup: &Backup, metadata: &BackupMetadata) -> bool {
-        metadata.state_at(backup.at) <= self.at
-    }
 }
 
 impl Plan {

@@ -21,6 +21,8 @@ use crate::state_store::{Deletion, Files, StateStoreError, in_other_region};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Problem {
     Aws(AwsError),
+    /// A record can't be read, or the file for records can't be used.
+    Records(Error),
     Backup(BackupError),
     StateStore(StateStoreError),
     Deleted(Box<Deletion>),
@@ -31,7 +33,11 @@ pub enum Problem {
     PlanTooLarge,
     ZonesUnknown(BTreeSet<SmolStr>),
     UnknownMember(String, BTreeSet<SmolStr>),
-    NoNodeInZone { member: SmolStr, zone: String, zones: Vec<String> },
+    NoNodeInZone {
+        member: SmolStr,
+        zone: String,
+        zones: Vec<String>,
+    },
     Duplicates(Truncated<Duplicate, 20>),
     VolumeWouldBeDeleted(VolumeId, Attachment),
     AttachedElsewhere(VolumeId, InstanceId),
@@ -42,7 +48,10 @@ pub enum Problem {
     RestoreNotFound(RestoreId),
     NeverRestored,
     NothingToCancel,
-    TooLateToCancel { id: RestoreId, is_paused: bool },
+    TooLateToCancel {
+        id: RestoreId,
+        is_paused: bool,
+    },
     NothingToBackUp,
     // During a restore
     BackupChanged(Unusable),
@@ -51,7 +60,6 @@ pub enum Problem {
     CreationRefused(AwsError),
     VolumesFailed(BTreeSet<MemberKey>, BTreeSet<String>),
     ReadBackDiffers(MemberKey),
-    CheckUnfinished,
 }
 
 /// Why a plan can't be applied any more.
@@ -124,7 +132,8 @@ impl Problem {
     pub fn kind(&self) -> ErrorKind {
         use Problem::*;
         match self {
-            Aws(_) | WriteRefused(_) | CreationRefused(_) | PlanTooLarge | CheckUnfinished => ErrorKind::AwsError,
+            Aws(_) | WriteRefused(_) | CreationRefused(_) | PlanTooLarge => ErrorKind::AwsError,
+            Records(error) => error.kind,
             Backup(error) => error.kind(),
             StateStore(_) => ErrorKind::StateStoreUnsafe,
             TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
@@ -153,6 +162,7 @@ impl Problem {
                 format!("{error}\n{}", other_key(event, shell))
             }
             Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.text(),
+            Self::Records(error) => error.message.clone(),
             Self::Backup(error) if error.is_unreadable() => {
                 format!("{}\n{}", error.text(&event.request(shell)), offer_copy(event, shell))
             }
@@ -275,9 +285,6 @@ impl Problem {
                 "The snapshot for {key} was read back, and differs from what was written. It isn't used. The next \
                  attempt writes it again."
             ),
-            Self::CheckUnfinished => {
-                "The check has crashed, or has run out of time. The log of the function restore says why.".to_owned()
-            }
         }
     }
 }

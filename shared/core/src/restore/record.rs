@@ -1,8 +1,7 @@
-//! What is remembered about a cluster's restores, drills, plans and checks.
+//! What is remembered about a cluster's restores, drills, plans, checks and daily runs.
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
+use serde::Serialize;
 
 use crate::ids::ClusterName;
 
@@ -11,22 +10,22 @@ pub const ENTRIES_MAX: usize = 20;
 /// An item in DynamoDB can have 400 KB. The rest is for the latest restore, which grows while it runs.
 const BYTES_MAX: usize = 250_000;
 
-/// The latest restores, drills, plans or checks of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The latest restores, drills, plans, check or daily run of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record<T> {
     /// Its name in the table: that of the cluster, and for all but restores a slash and what it is about.
     pub key: String,
     /// Changes with each write. A write succeeds only if nobody else has written since.
-    pub version: Uuid,
+    pub version: String,
     /// Until then, only the invocation that wrote this may work on the latest entry.
-    pub locked_until: Option<Timestamp>,
+    pub leased_until: Option<Timestamp>,
     /// Oldest first.
     pub entries: Vec<T>,
 }
 
 impl<T> Default for Record<T> {
     fn default() -> Self {
-        Self { key: String::new(), version: Uuid::nil(), locked_until: None, entries: Vec::new() }
+        Self { key: String::new(), version: String::new(), leased_until: None, entries: Vec::new() }
     }
 }
 
@@ -41,8 +40,8 @@ impl<T: Serialize> Record<T> {
     }
 
     /// Whether an invocation works on it.
-    pub fn is_locked(&self, now: Timestamp) -> bool {
-        self.locked_until.is_some_and(|until| now < until)
+    pub fn is_leased(&self, now: Timestamp) -> bool {
+        self.leased_until.is_some_and(|until| now < until)
     }
 
     /// Adds an entry, and drops the oldest ones if the record gets too large.

@@ -120,6 +120,23 @@ pub struct MemberStatus {
     pub new_volume_id: Option<VolumeId>,
 }
 
+/// The response of `check`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckStatus {
+    /// What was asked for.
+    pub action: Action,
+    pub cluster: ClusterName,
+    pub checked_at: Timestamp,
+    /// `None` if AWS has failed temporarily.
+    pub restorable: Option<bool>,
+    /// Why the check hasn't passed.
+    pub problem: Option<String>,
+    /// The error with which the plan was refused.
+    pub problem_type: Option<ErrorKind>,
+    /// The same for a person to read.
+    pub text: String,
+}
+
 /// The response of `list` and of `backup`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupList<T> {

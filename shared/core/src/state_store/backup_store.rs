@@ -24,8 +24,8 @@ pub const SPEC: &str = "control/etcd-cluster-spec";
 pub const BACKUP: &str = "/_etcd_backup.meta";
 /// The end of the path of a command.
 const COMMAND: &str = "/_command.json";
-/// etcd-manager makes a backup every 15 minutes, unless this is configured otherwise.
-const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
+/// etcd-manager makes a backup every 15 minutes. With a longer interval, four of those may pass instead.
+const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(2);
 /// How many waiting commands a message deletes. If there are more, the next message has them.
 const COMMANDS_MAX: usize = 10;
 
@@ -41,6 +41,8 @@ pub struct BackupStore {
     pub files: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,
+    /// The time between two backups, if kops's spec names it.
+    pub backup_interval: Option<SignedDuration>,
     /// S3's header `x-amz-expiration` for the files that a lifecycle rule will delete.
     pub expirations: BTreeMap<String, String>,
 }
@@ -126,9 +128,10 @@ impl BackupStore {
             (false, false) if newest_backup.is_none() => Some(Flaw::Empty),
             (false, false) => Some(Flaw::BothMissing),
         };
+        let age_max = BACKUP_AGE_MAX.max(self.backup_interval.unwrap_or_default().saturating_mul(4));
         // A missing control file explains missing backups.
         let is_overdue =
-            missing.is_none() && newest_backup.as_ref().is_none_or(|newest| now > newest.at + BACKUP_AGE_MAX);
+            missing.is_none() && newest_backup.as_ref().is_none_or(|newest| now.duration_since(newest.at) > age_max);
         let faults = [
             (!commands.is_empty()).then_some(Flaw::CommandWaits),
             missing,
@@ -200,11 +203,10 @@ impl BackupStoreProblem {
                 files.iter().map(|(file, header)| format!("  {file}: {}", sanitize(header))).join("\n")
             ),
             Flaw::BackupOverdue => format!(
-                "As far as the state store shows, etcd-manager has made no backup of {name} for over a day. {}. It \
-                 should make one every 15 minutes.",
+                "etcd-manager has stopped making backups of {name}, as it does while etcd is down. {}.",
                 match &self.newest_backup {
                     Some(newest) => format!("The newest is from {}", utc(newest.at)),
-                    None => "There is none at all, so they may have been deleted".to_owned(),
+                    None => "The state store has none".to_owned(),
                 }
             ),
         }
@@ -318,6 +320,7 @@ mod tests {
             location: S3Prefix::parse("s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main").unwrap(),
             files: files.map(str::to_owned).into(),
             created_at: None,
+            backup_interval: None,
             expirations: BTreeMap::new(),
         }
     }
@@ -434,11 +437,11 @@ mod tests {
         insta::assert_snapshot!(after(|store| {
             store.files.retain(|file| file.starts_with("control/"));
             store.files.insert("2026-11-21T07:15:12Z-000042/_etcd_backup.meta".to_owned());
-        }), @r#"
-        As far as the state store shows, etcd-manager has made no backup of main of k8s.mycompany.tld for over a day. The newest is from 2026-11-21 07:15 UTC. It should make one every 15 minutes.
+        }), @"
+        etcd-manager has stopped making backups of main of k8s.mycompany.tld, as it does while etcd is down. The newest is from 2026-11-21 07:15 UTC.
         (warning) Look for the reason in the log of etcd-manager:
         kubectl --namespace kube-system logs --tail -1 --selector 'k8s-app=etcd-manager-main' | grep backup
-        "#);
+        ");
     }
 
     /// The repair includes new control-plane nodes. They would apply the command.

@@ -73,6 +73,14 @@ pub enum StateStoreWarning {
 }
 
 impl StateStoreWarning {
+    /// The error of AWS, if that is the reason.
+    pub fn aws_error(&self) -> Option<&AwsError> {
+        match self {
+            Self::Unread(error) | Self::PrivateKeysUnknown(error) | Self::SpecUnread(Some(error)) => Some(error),
+            _ => None,
+        }
+    }
+
     pub fn text(&self, shell: &Shell) -> String {
         match self {
             Self::Unread(error) => {

@@ -1,5 +1,6 @@
 //! kops's spec of a cluster, and the versions in it.
 
+use jiff::SignedDuration;
 use serde::Deserialize;
 
 use crate::cluster::tags::Tags;
@@ -76,8 +77,9 @@ struct BackupsSpec {
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 struct ManagerSpec {
+    backup_interval: Option<String>,
     env: Vec<Variable>,
 }
 
@@ -136,6 +138,11 @@ impl EtcdClusterSpec {
     /// The URL of the folder with its backups and control files.
     pub fn backup_store(&self) -> Option<&str> {
         self.backups.as_ref()?.backup_store.as_deref()
+    }
+
+    /// The time between two backups of etcd-manager, if it isn't the default. Go writes it like `1h0m0s`.
+    pub fn backup_interval(&self) -> Option<SignedDuration> {
+        self.manager.as_ref()?.backup_interval.as_ref()?.parse().ok()
     }
 
     /// The size of the database at which etcd refuses changes, if it isn't the default.

@@ -1,0 +1,87 @@
+//! What the audit has not looked at, and other notes that are no findings.
+
+use etcd_backup_aws::sns::Subscribers;
+use etcd_backup_core::cluster::tags::OFF;
+use etcd_backup_core::format::short_list;
+use etcd_backup_core::shell::ShellCommand;
+use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::state_store;
+use itertools::Itertools;
+
+use crate::checks::Results;
+use crate::context::Context;
+use crate::verdict::Verdict;
+
+/// How many clusters a sentence names.
+const NAMED_MAX: usize = 10;
+
+/// Sentences about what may hide a critical finding, although nobody has chosen that. The audit then doesn't say "OK".
+pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
+    let Context { account, shell, .. } = *context;
+    let mut doubts = Vec::new();
+    doubts.extend(account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}")));
+    let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
+    doubts.extend(shell.offer_local(|shell| shell.with_place(audit)));
+    for (name, cluster) in &context.clusters {
+        // An error that lasts is a finding.
+        let store = &cluster.state_store;
+        doubts.extend(store.outage().map(|error| format!("{name}, state store: not checked, because {error}")));
+        let parts = store.warnings.iter().filter(|one| one.aws_error().is_none_or(|error| error.is_transient));
+        doubts.extend(parts.map(|part| format!("{name}, state store: a part was not checked. {}", part.text(shell))));
+        if let Some(Err(error)) = account.control_planes.get(name) {
+            doubts.push(format!("{name}, control-plane nodes and untagged volumes: not checked, because {error}"));
+        }
+        if let state @ ClusterState::Unknown(_) = cluster.health.state() {
+            doubts.push(format!("{name}: {}", state.text()));
+        }
+    }
+    let unknown = results.verdicts.iter().filter_map(|(name, verdict)| match verdict {
+        Verdict::Unknown(why) => Some((why, name)),
+        _ => None,
+    });
+    for (why, names) in unknown.into_group_map().into_iter().sorted() {
+        doubts.push(format!("It is unknown whether {} can be restored, because {why}.", short_list(names, NAMED_MAX)));
+    }
+    doubts
+}
+
+/// Sentences about what somebody has chosen to leave out, or what hides no critical finding.
+pub fn notes(context: &Context) -> Vec<String> {
+    let Context { account, settings, .. } = *context;
+    let mut notes = Vec::new();
+    if settings.state_stores.is_empty() {
+        notes.push(state_store::Unchecked::StateStore.text(settings.is_local()));
+    }
+    let off = context.off.iter();
+    notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));
+    let deleted = context.deleted.keys();
+    notes.extend(deleted.map(|name| format!("{name} is not audited, because it was deleted over 4 days ago.")));
+    for (name, _) in account.records.iter().filter(|(_, records)| records.are_restores_unreadable) {
+        notes.push(format!("A record of {name} can't be read, so findings may ignore its restores."));
+    }
+    if let Some(error) = &account.locks_failure {
+        notes.push(format!("The locks of the snapshots were not checked, because {error}"));
+    }
+    for (bucket, keeps_versions) in &account.versioning {
+        if let Err(error) = keeps_versions {
+            notes.push(format!("The versioning of the bucket {bucket} was not checked, because {error}"));
+        }
+    }
+    notes.extend(nobody_gets_alerts(context));
+    notes
+}
+
+fn nobody_gets_alerts(context: &Context) -> Option<String> {
+    let subscribe =
+        context.shell.aws("sns subscribe").option("--topic-arn", context.settings.alert_topic_arn.as_ref()?);
+    match context.account.subscribers? {
+        Subscribers::Nobody => Some(format!(
+            "Nobody gets the alerts, because nobody is subscribed to their topic. Subscribe, and confirm the e-mail:\n{}",
+            subscribe.words(r#"--protocol email --notification-endpoint "$YOUR_ADDRESS""#)
+        )),
+        Subscribers::Unconfirmed => Some(
+            "The subscription to the alerts isn't confirmed yet. Follow the link in the e-mail from AWS.".to_owned(),
+        ),
+        Subscribers::Confirmed => None,
+    }
+}

@@ -1,0 +1,182 @@
+//! Whether a cluster can be restored.
+//!
+//! The function `restore` finds that out with a plan, and records it as the cluster's check. This only reports that
+//! check, whatever its reason was. What the audit sees now can turn a yes into a no, but never a no into a yes.
+
+use etcd_backup_core::backup::{BackupError, BackupWarning, COMPARED_WITHIN};
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::format::utc;
+use etcd_backup_core::ids::MAIN;
+use etcd_backup_core::restore::{Check, Plan, Problem, Warning};
+use jiff::{SignedDuration, Timestamp};
+
+use crate::checks::locks;
+use crate::cluster::AuditedCluster;
+use crate::context::Context;
+use crate::finding::{Finding, Kind};
+
+/// Each cluster is checked once a day, so an older check doesn't count.
+pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Yes,
+    /// The cluster has a critical finding that says why.
+    No,
+    /// With the reason, which follows "because".
+    Unknown(&'static str),
+}
+
+impl Verdict {
+    pub fn is_restorable(self) -> Option<bool> {
+        match self {
+            Self::Yes => Some(true),
+            Self::No => Some(false),
+            Self::Unknown(_) => None,
+        }
+    }
+}
+
+/// The verdict, and the finding that explains it. `has_obstacle` is true if another finding prevents a restore.
+pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
+    const FAILED: Verdict = Verdict::Unknown("the latest check has failed");
+    if has_obstacle {
+        return (Verdict::No, None);
+    }
+    if let Some(finding) = check_crashed(context, cluster) {
+        return (FAILED, Some(finding));
+    }
+    let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
+        return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
+    };
+    match (check.is_restorable(), &check.outcome) {
+        (Some(true), Ok(plan)) => {
+            match began_anew(context, cluster, check).or_else(|| no_backup_left(context, cluster, check)) {
+                Some(finding) => (Verdict::No, Some(finding)),
+                None => (Verdict::Yes, old_backup(context, cluster, plan)),
+            }
+        }
+        (None, _) => (FAILED, Some(check_failed(context, cluster, check))),
+        (_, Err(problem)) if awaits_first_snapshots(context, cluster, problem) => {
+            (Verdict::Unknown("the first snapshots aren't due yet"), None)
+        }
+        _ => (Verdict::No, Some(refused(context, cluster, check))),
+    }
+}
+
+/// The check has shown that a restore would fail.
+fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
+    let why = check.problem(context.shell).unwrap_or_default();
+    let message = format!("The check of {} found that {} can't be restored:\n{why}", utc(check.began_at), cluster.name);
+    let problem = check.outcome.as_ref().err();
+    // Only a person knows whether the earlier cluster is needed. Its backups must last until somebody has decided.
+    if let Some(Problem::Backup(BackupError::Doubtful(doubt))) = problem
+        && !doubt.is_rival
+    {
+        let last_at = doubt.earlier.as_ref().unwrap_or(&doubt.backup).at;
+        let message = format!(
+            "{message}\nIf the cluster was made again on purpose, this finding ends with the first check after {}.{}",
+            utc(last_at + COMPARED_WITHIN),
+            locks::long_lock(cluster).unwrap_or_default()
+        );
+        let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
+        return Finding::critical(Kind::NotRestorable, message, keep.unwrap_or_default());
+    }
+    let cause = problem.and_then(Problem::aws_error).map(|error| format!("{} {:?}", error.operation, error.code));
+    Finding { cause, ..Finding::critical(Kind::NotRestorable, message, check_again(context, cluster)) }
+}
+
+/// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.
+fn awaits_first_snapshots(context: &Context, cluster: &AuditedCluster, problem: &Problem) -> bool {
+    // A backup that exists must be readable.
+    matches!(problem, Problem::Backup(error) if error.kind() == ErrorKind::NoBackup && !error.is_unreadable())
+        && !context.settings.is_local()
+        && !cluster.etcd.volumes.is_empty()
+        && context.last_change(cluster, cluster.volumes()) > context.due_run
+}
+
+/// etcd has begun on blank volumes since the check, or etcd-manager has created it anew.
+fn began_anew(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
+    let main = &MAIN.into();
+    // volume_missing reports that, and the backups are still those that the check has seen.
+    if cluster.health.needs_restore(main) {
+        return None;
+    }
+    let volumes = cluster.volumes_of(MAIN).into_iter();
+    let blank_since = volumes.map(|volume| (!volume.is_from_snapshot).then_some(volume.created)).min().flatten();
+    let created_at = cluster.state_store.backup_store(main).and_then(|store| store.created_at);
+    let began_at = blank_since.max(created_at).filter(|at| *at > check.began_at)?;
+    let message = format!(
+        "etcd of {} began anew at {}, after the check of {}. It may have lost all its data.",
+        cluster.name,
+        utc(began_at),
+        utc(check.began_at)
+    );
+    Some(Finding::critical(Kind::NotRestorable, message, check_now(context, cluster)))
+}
+
+fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
+    let audits_earlier_time = context.now.as_second() < check.began_at.as_second();
+    if !cluster.backups.is_empty() || cluster.state_store.failure.is_some() || audits_earlier_time {
+        return None;
+    }
+    let name = &cluster.name;
+    let message = format!("{name} has no good backup any more. The check of {} still found one.", utc(check.began_at));
+    let next_step = format!("Take snapshots now:\n{}", context.shell.etcd_backup("backup", name));
+    Some(Finding::critical(Kind::NotRestorable, message, next_step))
+}
+
+/// The check has passed, but only with an old backup. Otherwise nobody would hear of it until DLM has deleted that.
+fn old_backup(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Option<Finding> {
+    let why = plan.warnings.iter().find(|warning| matches!(warning, Warning::Backup(BackupWarning::PassedOver(..))))?;
+    // A restore makes its backup the newest data, however old that is.
+    let newest = Some(plan.backup.at).max(cluster.restored_at()).max(cluster.etcd.restored_at())?;
+    let checked_at = cluster.check()?.began_at;
+    if checked_at.duration_since(newest) <= CHECKED_WITHIN || cluster.etcd.volumes.is_empty() {
+        return None;
+    }
+    let why = why.text(&plan.event, context.shell);
+    let message = format!("{} has no good backup of the last two days. {why}", cluster.name);
+    Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)))
+}
+
+fn check_failed(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
+    let why = check.problem(context.shell).unwrap_or_default();
+    let message = format!("The check of {} has failed for {}:\n{why}", utc(check.began_at), cluster.name);
+    Finding::warning(Kind::NotRestorable, message, check_now(context, cluster))
+}
+
+/// The lease of the daily run has run out, and no check was recorded since it began.
+fn check_crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let record = &cluster.records?.daily_run;
+    let began_at = record.latest()?.began_at;
+    let checked_at = cluster.check().map_or(Timestamp::MIN, |check| check.began_at);
+    if record.leased_until? > context.now || checked_at >= began_at {
+        return None;
+    }
+    let message = format!(
+        "The check of {} has crashed for {}, or has run out of time. The log of the function restore says why.",
+        utc(began_at),
+        cluster.name
+    );
+    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)))
+}
+
+fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    context.settings.records.as_ref()?;
+    let is_due = context.now.duration_since(context.last_change(cluster, cluster.volumes())) > CHECKED_WITHIN;
+    // volume_missing reports a lost cluster.
+    if !is_due || cluster.etcd.volumes.is_empty() {
+        return None;
+    }
+    let message = format!("{} has no check of the last two days, although one is due each day.", cluster.name);
+    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_cause("no check"))
+}
+
+fn check_now(context: &Context, cluster: &AuditedCluster) -> String {
+    format!("Check it now:\n{}", context.shell.audit(Some(&cluster.name)))
+}
+
+pub fn check_again(context: &Context, cluster: &AuditedCluster) -> String {
+    format!("When that is solved, check again:\n{}", context.shell.audit(Some(&cluster.name)))
+}

@@ -1,0 +1,150 @@
+use jiff::ToSpan;
+
+use super::*;
+use crate::backup::BackupMetadata;
+use crate::cluster::tags::Tags;
+use crate::cluster::{Attachment, VolumeKind};
+use crate::ids::BackupId;
+
+const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
+
+/// The state of a cluster that has a letter for each volume of the members `a`, `b` and `c`, separated by spaces.
+///
+/// `U` is in use, `d` is detached, `f` has failed, and `-` doesn't exist. `1` and `2` were created blank that many
+/// hours ago, and `G` is like `1` with a good snapshot. `n` has lost the tags of its cluster, and `x` also its `Name`.
+/// `S` has an old snapshot of an etcd with three members, and `s` of one with a single member.
+/// A restore has untagged `O`, and `o`, which is detached. It has created `w`, and has decided to keep `W`.
+fn state(members: &str) -> ClusterState {
+    let mut volumes = Vec::new();
+    let mut backups = Backups::default();
+    for (member, letters) in ["a", "b", "c"].into_iter().zip(members.split(' ')) {
+        for letter in letters.chars().filter(|letter| *letter != '-') {
+            let is = |letters: &str| letters.contains(letter);
+            let id = VolumeId::from(format!("vol-{member}{letter}"));
+            let tags = [
+                ("KubernetesCluster", "k8s".to_owned(), !is("nx")),
+                ("k8s.io/etcd/main", format!("{member}/a,b,c"), !is("OowW")),
+                ("Name", format!("{member}.etcd-main.k8s"), !is("xw")),
+                (RESTORE, "r-1".to_owned(), is("wW")),
+                (UNUSED, "r-1".to_owned(), is("w")),
+            ];
+            let hours = if is("G") { 1 } else { letter.to_digit(10).unwrap_or(1000) };
+            if is("GSs") {
+                let source = Source::Volume(id.clone());
+                let id = BackupId::Snapshot(id.as_str().into());
+                let member_ids = if is("s") { vec![1] } else { vec![1, 2, 3] };
+                let metadata = BackupMetadata { member_ids, ..BackupMetadata::default() };
+                backups.known.insert(id.clone(), Verification::Good(metadata));
+                let at = if is("G") { NOW } else { NOW - 9.hours() };
+                backups.add(vec![Backup { id, at, source, member: None, is_pending: false }]);
+            }
+            let tags = tags.into_iter().filter(|tag| tag.2).map(|(key, value, _)| (key.to_owned(), value));
+            let mut volume = attached(id.as_str(), tags.collect());
+            volume.state = if is("f") { VolumeState::Error } else { VolumeState::Usable };
+            volume.created = NOW - i64::from(hours).hours();
+            volume.is_from_snapshot = is("wW");
+            volume.attachment.take_if(|_| is("dowW"));
+            volumes.push(volume);
+        }
+    }
+    state_with(&volumes, &backups)
+}
+
+/// An old volume that the only control-plane node has attached.
+fn attached(id: &str, tags: Tags) -> Volume {
+    Volume {
+        id: id.into(),
+        state: VolumeState::Usable,
+        created: Timestamp::UNIX_EPOCH,
+        is_from_snapshot: false,
+        zone: String::new(),
+        kind: VolumeKind::default(),
+        encryption: None,
+        attachment: Some(Attachment { instance: "i-1".into(), device: String::new(), delete_on_termination: false }),
+        tags,
+    }
+}
+
+fn state_with(volumes: &[Volume], backups: &Backups) -> ClusterState {
+    let name = &"k8s".into();
+    let node = ControlPlaneNode { is_terminating: false, runs_etcd: true, volumes: Vec::new() };
+    let observed = Observation {
+        name,
+        volumes: volumes.iter().collect(),
+        etcd: &Cluster::find(name, volumes, []),
+        nodes: &[("i-1".into(), node)].into(),
+        has_groups: true,
+        state_store: &StateStore::default(),
+        backups,
+        now: NOW,
+    };
+    Health::of(&observed).state().clone()
+}
+
+#[test]
+fn the_volumes_show_the_state() {
+    for (members, expected) in [
+        ("U U U", "in_use"),
+        ("U U -", "in_use"),
+        ("U U 1", "in_use"),
+        ("U G 1", "in_use"),
+        ("n n n", "in_use"),
+        ("Uw Uw Uw", "in_use"),
+        ("UW UW OW", "in_use"),
+        ("s 1 1", "in_use"),
+        ("S 1 1", "no_quorum"),
+        ("U - -", "no_quorum"),
+        ("U d f", "no_quorum"),
+        ("U 1 1", "no_quorum"),
+        ("o o o", "no_quorum"),
+        ("- - -", "lost"),
+        ("w w w", "lost"),
+        ("OW OW OW", "between_volumes"),
+        ("oW oW oW", "between_volumes"),
+        ("W W W", "between_volumes"),
+        ("x x x", "unknown"),
+        ("U 2 1", "unknown"),
+    ] {
+        assert_eq!(state(members).name(), expected, "{members}");
+    }
+}
+
+#[test]
+fn the_text_names_each_member_that_is_down() {
+    insta::assert_snapshot!(state("U d -").text(), @"The cluster is down, because etcd has lost its quorum: main/b has a volume that isn't attached, main/c has no volume.");
+}
+
+#[test]
+fn a_cluster_is_never_lost_whichever_tags_its_attached_volumes_lack() {
+    let tags = |member: &str| {
+        [
+            ("KubernetesCluster", "k8s".to_owned()),
+            ("kubernetes.io/cluster/k8s", "owned".to_owned()),
+            ("k8s.io/etcd/main", format!("{member}/a,b,c")),
+            ("k8s.io/role/master", "1".to_owned()),
+            ("k8s.io/role/control-plane", "1".to_owned()),
+            ("Name", format!("{member}.etcd-main.k8s")),
+        ]
+    };
+    for (kept, has_snapshots) in (0..6).powerset().cartesian_product([false, true]) {
+        let mut backups = Backups::default();
+        let volumes = ["a", "b", "c"].map(|member| {
+            let tags = kept.iter().map(|&index| tags(member)[index].clone());
+            attached(member, tags.map(|(key, value)| (key.to_owned(), value)).collect())
+        });
+        for volume in volumes.iter().filter(|_| has_snapshots) {
+            let (id, source) = (BackupId::Snapshot(volume.id.as_str().into()), Source::Volume(volume.id.clone()));
+            backups.add(vec![Backup { id, at: NOW, source, member: None, is_pending: false }]);
+        }
+        let state = state_with(&volumes, &backups);
+        assert!(["in_use", "unknown"].contains(&state.name()), "{state:?} with {:?}", volumes[0].tags);
+    }
+}
+
+#[test]
+fn root_volumes_and_those_of_pods_do_not_hide_a_loss() {
+    let mut root = attached("vol-root", Tags::from([("KubernetesCluster".to_owned(), "k8s".to_owned())]));
+    root.attachment.as_mut().unwrap().delete_on_termination = true;
+    let of_pod = attached("vol-pod", Tags::from([("CSIVolumeName".to_owned(), "pvc-1".to_owned())]));
+    assert_eq!(state_with(&[root, of_pod], &Backups::default()), ClusterState::Lost);
+}
