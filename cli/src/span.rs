@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use clap::Args;
-use etcd_backup_backups::timeline::{LastState, Step, Timeline};
+use etcd_backup_backups::timeline::{LastState, Timeline, TimelineStep};
 use etcd_backup_core::backup::NoReplay;
 use etcd_backup_core::format::{short_list, to_the_second, with_age};
 use etcd_backup_core::shell::ShellCommand;
@@ -48,7 +48,7 @@ impl Span {
     pub async fn walk(
         &self,
         cluster: &mut Cluster<'_>,
-        visit: impl FnMut(Step) -> Result<(), ReadError>,
+        visit: impl FnMut(TimelineStep) -> Result<(), ReadError>,
     ) -> Result<(Timeline, LastState), Failure> {
         let mut timeline = Timeline::new(&cluster.catalog, self.since, self.end());
         let (total, left) = (Cell::new(0), Cell::new(0));
@@ -104,9 +104,7 @@ pub fn covered(timeline: &Timeline) -> String {
 
 /// The sentence that says why a timeline begins too late, if it does.
 pub fn late_start(timeline: &Timeline, cluster: &Cluster) -> Option<String> {
-    let lacks_store = cluster.catalog.state_store.searched.is_empty();
-    let hint =
-        if lacks_store { " kops's own backups weren't searched; name its state store with --state." } else { "" };
+    let hint: String = cluster.catalog.state_store.unchecked().iter().map(|note| format!(" {note}")).collect();
     (timeline.from > timeline.since).then(|| {
         format!(
             "Changes before {:.0} are unknown, because there is no good backup from before then.{hint}",

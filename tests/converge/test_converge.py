@@ -278,7 +278,7 @@ def test_a_scheduled_run_publishes_what_it_changed(aws):
     [message] = aws.messages
     assert message["subject"] == "WARNING: etcd backup settings were changed in eu-west-2, account 123456789012"
     assert "retain_rule.count: 1 → 14" in message["message"]
-    assert "another stack" in message["message"]
+    assert "explain settings" in message["message"]
     aws.invoke("converge", SCHEDULE)
     assert len(aws.messages) == 1
 

@@ -22,7 +22,7 @@ use crate::reader::{Reader, State};
 use crate::ui::{Ui, print, table};
 
 /// An object that the person asks for. Its value is only read when it is printed.
-struct Found<'a> {
+struct Match<'a> {
     key: Key<'a>,
     kind: String,
     position: &'a Position,
@@ -89,7 +89,7 @@ fn show_objects(
         return Err(Failure::new(ErrorKind::ObjectNotFound, message));
     }
 
-    let read = |one: &Found| read(state, one, with_secrets, ui);
+    let read = |one: &Match| read(state, one, with_secrets, ui);
     match (ui.format, &found[..], selection.asked()) {
         (Format::Text | Format::Name, [], _) => ui.note(&format!("There are no such objects{place}.")),
         (Format::Text, ..) => print(&table(&rows(state, &found)?)),
@@ -107,20 +107,20 @@ fn show_objects(
     Ok(Exit::Failed.when(!missing.is_empty()))
 }
 
-fn find<'a>(state: &State, keys: &'a Keys, selection: &Selection) -> Result<Vec<Found<'a>>, Failure> {
+fn find<'a>(state: &State, keys: &'a Keys, selection: &Selection) -> Result<Vec<Match<'a>>, Failure> {
     let mut found = Vec::new();
     for (key, position) in keys {
         let Some(key) = Key::parse(key) else { continue };
         let stored = state.database.value(position)?;
         let kind = key.kind(&stored);
         if selection.matches(&key, &kind) && selection.matches_labels(&stored) {
-            found.push(Found { key, kind, position });
+            found.push(Match { key, kind, position });
         }
     }
     Ok(found)
 }
 
-fn rows(state: &State, found: &[Found]) -> Result<Vec<Vec<String>>, Failure> {
+fn rows(state: &State, found: &[Match]) -> Result<Vec<Vec<String>>, Failure> {
     let row = |cells: [&str; 4]| cells.map(str::to_owned).to_vec();
     let mut rows = vec![row(["NAMESPACE", "KIND", "NAME", "CREATED"])];
     for one in found {
@@ -146,7 +146,7 @@ fn rows(state: &State, found: &[Found]) -> Result<Vec<Vec<String>>, Failure> {
 }
 
 /// An object as kubectl would show it.
-fn read(state: &State, found: &Found, with_secrets: bool, ui: &Ui) -> Result<Value, Failure> {
+fn read(state: &State, found: &Match, with_secrets: bool, ui: &Ui) -> Result<Value, Failure> {
     let name = sanitize(&format!("{} {}", found.kind, found.key));
     let mut object = object::decode(&state.database.value(found.position)?).map_err(|reason| {
         let message = format!("{name} can't be shown, because it is {reason}.");

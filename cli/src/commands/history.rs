@@ -1,7 +1,7 @@
 //! `etcd-backup history`
 
 use clap::Args;
-use etcd_backup_backups::timeline::{LastState, Step, Timeline};
+use etcd_backup_backups::timeline::{LastState, Timeline, TimelineStep};
 use etcd_backup_core::format::{sanitize, to_the_second, with_age};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
@@ -17,7 +17,7 @@ use crate::args::{ClusterArgs, ResourceArgs};
 use crate::error::{Exit, Failure};
 use crate::reader::{Cluster, Offers, Reader};
 use crate::span::{Span, late_start};
-use crate::ui::changes::{Covered, Details, Extra, Origin};
+use crate::ui::changes::{ChangeOrigin, Covered, Details, Extra};
 
 /// Whoever has waited for `backup` needs no advice to run it.
 const JUST_TAKEN: SignedDuration = SignedDuration::from_mins(5);
@@ -90,7 +90,7 @@ fn has_namespace(state: LastState, name: &str) -> Result<bool, ReadError> {
 
 /// The changes of a step that are worth showing.
 fn changes_in(
-    step: &Step,
+    step: &TimelineStep,
     cluster: &ClusterName,
     filter: &Filter,
     details: &Details,
@@ -104,20 +104,20 @@ fn changes_in(
         let [old, new] = [old, new].map(|side| side.map(Stamps::of).unwrap_or_default());
         // Between two backups, several programs may have changed an object.
         let by = new.manager_since(&old).filter(|_| change.change != Verb::Deleted && stored.revision.is_some());
-        let origin = Some(Origin { when: stored.when, revision: stored.revision, by });
+        let origin = Some(ChangeOrigin { when: stored.when, revision: stored.revision, by });
         let patch = details.patch(filter, &change, || Ok(stored.versions))?;
         found.push((change, Extra { origin, patch }));
         Ok(())
     })?;
     match *step {
-        Step::Log { .. } => {}
+        TimelineStep::Log { .. } => {}
         // Deletions come first, because a namespace may have been created again.
-        Step::Compared(..) => found.sort_by(|(one, _), (other, _)| {
+        TimelineStep::Compared(..) => found.sort_by(|(one, _), (other, _)| {
             let is_other = |change: &Change| change.change != Verb::Deleted;
             (is_other(one), one.order()).cmp(&(is_other(other), other.order()))
         }),
-        Step::Restored(when) => {
-            let origin = Some(Origin { when, revision: None, by: None });
+        TimelineStep::Restored(when) => {
+            let origin = Some(ChangeOrigin { when, revision: None, by: None });
             found.push((Change::restored(cluster.as_str()), Extra { origin, patch: None }));
         }
     }

@@ -59,14 +59,14 @@ struct Item {
 #[derive(Serialize)]
 pub struct Extra {
     #[serde(flatten)]
-    pub origin: Option<Origin>,
+    pub origin: Option<ChangeOrigin>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub patch: Option<String>,
 }
 
 /// When a change was made, and by which program.
 #[derive(Serialize)]
-pub struct Origin {
+pub struct ChangeOrigin {
     #[serde(flatten)]
     pub when: When,
     /// `None` without a log.
@@ -115,7 +115,7 @@ impl Details {
                 continue;
             }
             let mut line = line(&change);
-            if let Some(Origin { when, by, .. }) = extra.origin {
+            if let Some(ChangeOrigin { when, by, .. }) = extra.origin {
                 line = format!("{:width$}  {line}", when.to_string());
                 if let Some(by) = by {
                     line += &format!("  by {}", sanitize(&by));

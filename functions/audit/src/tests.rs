@@ -33,7 +33,7 @@ use super::finding::Finding;
 use super::*;
 
 /// Breaks a healthy cluster.
-type Change = fn(&mut Account);
+type Damage = fn(&mut Account);
 
 const NOW: &str = "22T07:30";
 static SHELL: LazyLock<Shell> = LazyLock::new(|| Shell::new("eu-west-2".to_owned()));
@@ -335,7 +335,7 @@ fn missing_snapshots() {
     assert_eq!((events.worst, events.findings.len()), ("warning", 1));
 
     // These changes explain it.
-    let changes: [Change; 5] = [
+    let changes: [Damage; 5] = [
         |account| account.policies.ours[0].created = time("22T06:01"),
         |account| account.policies.ours[0].modified = time("22T06:01"),
         |account| volume_of(account, "vol-main-b").created = time("22T06:01"),
@@ -573,7 +573,7 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
 }
 
 /// The audit of a cluster with these backups of kops, and the spec of `main`.
-fn with_kops(backups: &[(&str, Option<&Verification>)], main: &str, change: Change) -> Audit {
+fn with_kops(backups: &[(&str, Option<&Verification>)], main: &str, change: Damage) -> Audit {
     let mut account = healthy("a");
     change(&mut account);
     let mut files = BTreeSet::from([CREATED.to_owned(), SPEC.to_owned()]);
@@ -610,7 +610,7 @@ fn backups_of_kops_only_look_fresh_if_they_may_be_good() {
 fn the_spec_has_the_quota() {
     let raised = "manager: {env: [{name: ETCD_QUOTA_BACKEND_BYTES, value: '8589934592'}]}";
     for (main, worst) in [("", "warning"), (raised, "ok")] {
-        let large: Change = |account| metadata(account, "a").size_bytes = 5 << 29;
+        let large: Damage = |account| metadata(account, "a").size_bytes = 5 << 29;
         assert_eq!(with_kops(&[("22T07:15", None)], main, large).worst, worst);
     }
 }
@@ -666,7 +666,7 @@ fn one_cause_is_one_finding() {
     fn all(account: &mut Account, change: fn(&mut Volume)) {
         account.volumes.iter_mut().for_each(change);
     }
-    let cases: [(Change, &str); 8] = [
+    let cases: [(Damage, &str); 8] = [
         (|account| remove_since(account, "vol", "19T00:00"), "snapshot_missing"),
         (|account| lose(account, &["vol-main-b", "vol-events-b"]), "volume_missing"),
         (|account| all(account, |one| drop(one.tags.remove(NAME))), "volume_tag_wrong"),
@@ -1100,7 +1100,7 @@ fn the_text_names_what_is_no_finding() {
     k8s      yes         60 min ago     44       never        -
     Checked at 2026-11-22 07:00 UTC.
 
-    kops's backups weren't searched, and its control files weren't checked, because the stack doesn't know its state store. Set the parameter StateStore.
+    kops's backups weren't searched, and its control files weren't checked, because no state store is set. Name it with --state, or in the stack's parameter StateStore.
     A record of x can't be read, so findings may ignore its restores.
 
     DLM will never delete 3 snapshots whose volume or schedule is gone. To see what can be deleted:
@@ -1110,7 +1110,7 @@ fn the_text_names_what_is_no_finding() {
 
 #[test]
 fn the_subject_says_how_bad_and_where() {
-    let subject = |change: Change| text::alert(&audit_after(change), &invocation()).subject;
+    let subject = |change: Damage| text::alert(&audit_after(change), &invocation()).subject;
     assert_snapshot!(subject(|account| remove_since(account, "vol", "22T06:00")), @"CRITICAL: snapshot missing for k8s in eu-west-2, account 123456789012");
     assert_snapshot!(subject(|account| {
         account.policies.ours[0].state = "DISABLED".to_owned();
@@ -1133,7 +1133,7 @@ fn an_alert_has_the_findings_first_and_no_table() {
 
     k8s: restorable, checked 2026-11-22 07:00 UTC; newest backup 60 min ago; no drill yet
 
-    kops's backups weren't searched, and its control files weren't checked, because the stack doesn't know its state store. Set the parameter StateStore.
+    kops's backups weren't searched, and its control files weren't checked, because no state store is set. Name it with --state, or in the stack's parameter StateStore.
 
     Audited at 2026-11-22 07:30 UTC in eu-west-2, account 123456789012.
     ");

@@ -50,7 +50,7 @@ pub fn notes(context: &Context) -> Vec<String> {
     let Context { account, settings, .. } = *context;
     let mut notes = Vec::new();
     if settings.state_stores.is_empty() {
-        notes.push(state_store::Unchecked::StateStore.text(settings.is_local()));
+        notes.push(state_store::Unchecked::StateStore.to_string());
     }
     let off = context.off.iter();
     notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));

@@ -9,7 +9,7 @@ use etcd_backup_core::settings::Settings;
 use jiff::tz::TimeZone;
 
 use crate::response::{Outcome, Response};
-use crate::{Actual, Situation};
+use crate::{Actual, Ownership};
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.
 ///
@@ -17,19 +17,19 @@ use crate::{Actual, Situation};
 pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
-    situation: Situation,
+    ownership: Ownership,
     actual: &Actual,
     duplicate_tags: &[DuplicateTag],
     response: &Response,
 ) -> Option<Alert> {
-    if situation == Situation::Managed && !duplicate_tags.is_empty() {
+    if ownership == Ownership::Managed && !duplicate_tags.is_empty() {
         return Some(tag_stops_dlm(invocation, response));
     }
     let policy = actual.dlm_policies.first();
     let takes_snapshots = policy.is_some_and(|policy| policy.state == ENABLED);
     // This runs every hour, but one alert a day is enough.
     let is_hour_of_alert = TimeZone::UTC.to_datetime(invocation.now).hour() == settings.daily.start_time.hour();
-    if situation == Situation::NeedsConsent && !takes_snapshots && is_hour_of_alert {
+    if ownership == Ownership::NeedsConsent && !takes_snapshots && is_hour_of_alert {
         return Some(nothing_takes_snapshots(invocation, response));
     }
     // DLM's event may arrive after the policy was enabled again.

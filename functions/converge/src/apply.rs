@@ -8,7 +8,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::Settings;
 
 use crate::desired::{Desired, IAM_POLICY_NAME};
-use crate::differences::{Change, Operation, Resource};
+use crate::differences::{Operation, Resource, ResourceChange};
 
 /// DLM may need up to two minutes before it can assume a new role.
 const PAUSES: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(5)).with_max_times(24);
@@ -22,7 +22,7 @@ pub async fn apply(
     aws: &Aws,
     settings: &Settings,
     desired: &Desired,
-    changes: &[Change],
+    changes: &[ResourceChange],
     mut policy_id: Option<String>,
 ) -> Result<Option<String>, AwsError> {
     let role = &settings.role_name;

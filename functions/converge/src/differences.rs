@@ -15,7 +15,7 @@ use crate::desired::{Desired, IAM_POLICY_NAME};
 
 /// A resource that has to be created or updated.
 #[derive(Clone, Debug, Serialize)]
-pub struct Change {
+pub struct ResourceChange {
     pub operation: Operation,
     pub resource: Resource,
     pub name: String,
@@ -23,7 +23,7 @@ pub struct Change {
     pub differences: Vec<Difference>,
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for ResourceChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operation, resource, name, .. } = self;
         write!(f, "  {operation} {resource} \"{name}\"")?;
@@ -64,7 +64,7 @@ pub struct Difference {
 type Fields = Vec<(String, String)>;
 
 /// Lists the changes in the order in which they have to be made.
-pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<Change> {
+pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<ResourceChange> {
     let role = actual.role.as_ref().map(|role| {
         // If the setting is empty, the role keeps its boundary.
         let boundary = &desired.permissions_boundary;
@@ -87,13 +87,13 @@ pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<C
 }
 
 /// `differences` is `None` if the resource doesn't exist.
-fn change(resource: Resource, name: &str, differences: Option<Vec<Difference>>) -> Option<Change> {
+fn change(resource: Resource, name: &str, differences: Option<Vec<Difference>>) -> Option<ResourceChange> {
     let operation = match &differences {
         None => Operation::Create,
         Some(differences) if differences.is_empty() => return None,
         Some(_) => Operation::Update,
     };
-    Some(Change { operation, resource, name: name.to_owned(), differences: differences.unwrap_or_default() })
+    Some(ResourceChange { operation, resource, name: name.to_owned(), differences: differences.unwrap_or_default() })
 }
 
 fn differences(actual: Fields, desired: Fields) -> Vec<Difference> {

@@ -12,7 +12,7 @@ mod response;
 mod tests;
 
 use desired::{Desired, IAM_POLICY_NAME, iam_policy_arn};
-use differences::{Change, Operation, Resource};
+use differences::{Operation, Resource, ResourceChange};
 use etcd_backup_aws::dlm::{self, ENABLED, Policy};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::iam::{self, Role};
@@ -58,7 +58,7 @@ struct Actual {
 
 /// Who looks after the snapshots of etcd volumes in this account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Situation {
+enum Ownership {
     /// converge does. A person has sent `apply` once, or it only has to create what is missing.
     Managed,
     /// Resources with our names would have to change, or somebody else's policy is disabled.
@@ -80,10 +80,10 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let mut desired = Desired::new(&settings, partition, account, &actual);
     let duplicate_tags = check_volumes(&aws, &mut desired, &invocation.shell).await;
     let changes = differences::changes(&settings, &actual, &desired);
-    let situation = situation(&actual, &changes);
-    let action = requested.unwrap_or(match situation {
-        Situation::Managed => Action::Apply,
-        Situation::NeedsConsent | Situation::OtherPolicy => Action::Plan,
+    let ownership = ownership(&actual, &changes);
+    let action = requested.unwrap_or(match ownership {
+        Ownership::Managed => Action::Apply,
+        Ownership::NeedsConsent | Ownership::OtherPolicy => Action::Plan,
     });
     let ours = actual.dlm_policies.first();
     let mut policy_id = ours.map(|policy| policy.id.clone());
@@ -96,28 +96,28 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         }
         policy_id = apply::apply(&aws, &settings, &desired, &changes, policy_id).await?;
     }
-    let response = Response::new(action, situation, &actual, desired, policy_id, changes, &invocation.shell);
+    let response = Response::new(action, ownership, &actual, desired, policy_id, changes, &invocation.shell);
     if is_from_aws
         && let Some(topic_arn) = &settings.alert_topic_arn
-        && let Some(alert) = alert::alert(&invocation, &settings, situation, &actual, &duplicate_tags, &response)
+        && let Some(alert) = alert::alert(&invocation, &settings, ownership, &actual, &duplicate_tags, &response)
     {
         sns::publish(&aws, topic_arn, &alert).await?;
     }
     Ok(response)
 }
 
-fn situation(actual: &Actual, changes: &[Change]) -> Situation {
-    let is_harmless = |change: &Change| match change.resource {
+fn ownership(actual: &Actual, changes: &[ResourceChange]) -> Ownership {
+    let is_harmless = |change: &ResourceChange| match change.resource {
         // A role without any policy is left over from a first run that was interrupted.
         Resource::IamAttachment => actual.attached_policies.is_empty(),
         _ => change.operation == Operation::Create,
     };
     let others = &actual.other_policies;
     match actual.dlm_policies.first() {
-        Some(policy) if policy.is_adopted() => Situation::Managed,
-        _ if others.iter().any(|other| other.state == ENABLED) => Situation::OtherPolicy,
-        None if others.is_empty() && changes.iter().all(is_harmless) => Situation::Managed,
-        _ => Situation::NeedsConsent,
+        Some(policy) if policy.is_adopted() => Ownership::Managed,
+        _ if others.iter().any(|other| other.state == ENABLED) => Ownership::OtherPolicy,
+        None if others.is_empty() && changes.iter().all(is_harmless) => Ownership::Managed,
+        _ => Ownership::NeedsConsent,
     }
 }
 

@@ -9,8 +9,8 @@ use etcd_backup_core::shell::Shell;
 use serde::Serialize;
 
 use crate::desired::Desired;
-use crate::differences::{Change, Operation};
-use crate::{Action, Actual, Situation};
+use crate::differences::{Operation, ResourceChange};
+use crate::{Action, Actual, Ownership};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Response {
@@ -19,7 +19,7 @@ pub struct Response {
     /// `None` if the policy doesn't exist yet.
     policy_id: Option<String>,
     role_arn: String,
-    changes: Vec<Change>,
+    changes: Vec<ResourceChange>,
     warnings: Vec<String>,
     /// Whether a person must first decide about resources that existed before. Then the text has the command for that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -44,11 +44,11 @@ impl Response {
 
     pub(crate) fn new(
         action: Action,
-        situation: Situation,
+        ownership: Ownership,
         actual: &Actual,
         desired: Desired,
         policy_id: Option<String>,
-        changes: Vec<Change>,
+        changes: Vec<ResourceChange>,
         shell: &Shell,
     ) -> Self {
         let (outcome, heading) = match action {
@@ -73,7 +73,7 @@ impl Response {
         {
             text += &locks_will_begin(mode);
         }
-        if outcome == Outcome::Drifted && situation == Situation::NeedsConsent {
+        if outcome == Outcome::Drifted && ownership == Ownership::NeedsConsent {
             text += &format!(
                 "\n\nNothing has been changed, because some resources existed before converge. {}",
                 how_to_adopt(shell)
@@ -84,7 +84,7 @@ impl Response {
             text += &format!("\n{}", more("migrate-from-terraform"));
         }
         let needs_decision =
-            outcome == Outcome::Drifted && (situation == Situation::NeedsConsent || !actual.other_policies.is_empty());
+            outcome == Outcome::Drifted && (ownership == Ownership::NeedsConsent || !actual.other_policies.is_empty());
         Self { action, outcome, policy_id, role_arn: desired.role_arn, changes, warnings, needs_decision, text }
     }
 }

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::desired::Desired;
-use crate::{Action, Actual, Response, Situation, differences, situation};
+use crate::{Action, Actual, Ownership, Response, differences, ownership};
 
 fn settings() -> Settings {
     Settings::read(&|_| None).unwrap()
@@ -59,9 +59,9 @@ fn plan(change: impl FnOnce(&mut Actual)) -> String {
 fn plan_with(settings: &Settings, actual: &Actual) -> String {
     let desired = Desired::new(settings, "aws", "123456789012", actual);
     let changes = differences::changes(settings, actual, &desired);
-    let situation = situation(actual, &changes);
+    let ownership = ownership(actual, &changes);
     let shell = Shell::new("eu-west-2".to_owned());
-    Response::new(Action::Plan, situation, actual, desired, None, changes, &shell).text
+    Response::new(Action::Plan, ownership, actual, desired, None, changes, &shell).text
 }
 
 fn plan_for_policy(change: impl FnOnce(&mut Policy)) -> String {
@@ -360,7 +360,7 @@ fn nothing_that_exists_is_changed_without_consent() {
         changes.iter().for_each(|change| change(&mut actual));
         let changes = differences::changes(&settings(), &actual, &desired(&actual));
         assert!(!changes.is_empty(), "{case}");
-        assert_eq!(situation(&actual, &changes) == Situation::Managed, expected, "{case}");
+        assert_eq!(ownership(&actual, &changes) == Ownership::Managed, expected, "{case}");
     }
 }
 
@@ -375,7 +375,7 @@ fn only_policies_for_etcd_volumes_prevent_ours() {
     let mut actual = converged();
     actual.dlm_policies[0].tags.clear();
     actual.other_policies = vec![other_policy()];
-    assert_eq!(situation(&actual, &[]), Situation::OtherPolicy);
+    assert_eq!(ownership(&actual, &[]), Ownership::OtherPolicy);
 }
 
 #[test]

@@ -59,8 +59,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let backups = &catalog.backups;
     let plan = Event::new(Action::Plan, cluster);
     let set_aside = SetAside::find(&catalog.snapshots).text(&plan.request(context.shell));
-    let unchecked =
-        catalog.state_store.unchecked().iter().map(|one| one.text(context.settings.is_local())).collect_vec();
+    let unchecked = catalog.state_store.unchecked().iter().map(ToString::to_string).collect_vec();
     let gaps = |gap: char| {
         let unchecked = unchecked.iter().map(|text| format!("{gap}{text}")).join("");
         unchecked + &locks_note + &state_store_note(catalog.state_store.failure.as_ref())

@@ -136,7 +136,7 @@ impl Report<'_> {
             control_plane_nodes: plan.control_plane_nodes.iter().cloned().collect(),
             summary: String::new(),
             warnings: warnings.collect(),
-            unchecked: plan.unchecked.iter().map(|one| one.text(!self.has_schedule)).collect(),
+            unchecked: plan.unchecked.iter().map(ToString::to_string).collect(),
             next_steps: Vec::new(),
             next_event: None,
             text: String::new(),

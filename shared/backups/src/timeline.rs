@@ -17,7 +17,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use self::logs::Logs;
-pub use self::step::{Change, Difference, Step};
+pub use self::step::{Change, Difference, TimelineStep};
 use crate::catalog::{Catalog, is_from_before};
 use crate::open::OpenBackup;
 use crate::replay::Replay;
@@ -92,7 +92,7 @@ impl Timeline {
         &mut self,
         catalog: &mut Catalog<'_>,
         progress: impl Fn(usize),
-        mut visit: impl FnMut(Step) -> Result<(), ReadError>,
+        mut visit: impl FnMut(TimelineStep) -> Result<(), ReadError>,
     ) -> Result<LastState, BackupError> {
         let mut base = Box::pin(self.first_base(catalog)).await?;
         // Their data was discarded, so they are no base for a later time.
@@ -116,7 +116,7 @@ impl Timeline {
             // The log's member may have been cut off long before its snapshot.
             let data = BackupMetadata { data_at: replay.ends_at(), ..base.metadata };
             drop(base.database);
-            let step = Step::Log { replay: &replay, since: self.since, until: self.until };
+            let step = TimelineStep::Log { replay: &replay, since: self.since, until: self.until };
             visit(step).map_err(|error| catalog.disk_error(error))?;
             self.pass(&replay.log, data.state_at(replay.log.at));
             let next = if self.is_finished() { None } else { Box::pin(catalog.open(&replay.log)).await? };
@@ -159,7 +159,7 @@ impl Timeline {
         catalog: &mut Catalog<'_>,
         base: OpenBackup,
         why: Option<NoReplay>,
-        visit: &mut impl FnMut(Step) -> Result<(), ReadError>,
+        visit: &mut impl FnMut(TimelineStep) -> Result<(), ReadError>,
     ) -> Result<OpenBackup, BackupError> {
         // If S3 fails, the catalog gives up kops's backups.
         let backup = self.ahead.pop_front().filter(|backup| catalog.backups.all.contains(backup));
@@ -180,14 +180,14 @@ impl Timeline {
         }
         (self.from, self.to) = (self.from.min(when.at), self.reached);
         let step = if is_restored {
-            Step::Restored(when)
+            TimelineStep::Restored(when)
         } else {
             if next.metadata.revision > base.metadata.revision {
                 let continued = self.gaps.pop_if(|gap| gap.until >= Some(when.at));
                 self.gaps.push(When { at: continued.map_or(when.at, |gap| gap.at), ..when });
                 self.no_replay = why.or(self.no_replay.take());
             }
-            Step::Compared([&base.database, &next.database], when)
+            TimelineStep::Compared([&base.database, &next.database], when)
         };
         visit(step).map_err(|error| catalog.disk_error(error))?;
         Ok(next)

@@ -58,7 +58,7 @@ impl Settings {
     ///
     /// `InvalidSetting` for the first value that isn't accepted.
     pub fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, Error> {
-        let read = Reader(variable);
+        let read = Variables(variable);
         let daily = SnapshotSchedule {
             name: SCHEDULE_NAME,
             interval_hours: read.value("INTERVAL_HOURS", "24", "1, 2, 3, 4, 6, 8, 12 or 24", |text| {
@@ -168,9 +168,9 @@ impl Settings {
     }
 }
 
-struct Reader<'a>(&'a dyn Fn(&str) -> Option<String>);
+struct Variables<'a>(&'a dyn Fn(&str) -> Option<String>);
 
-impl Reader<'_> {
+impl Variables<'_> {
     fn value<T>(
         &self,
         name: &str,

@@ -13,7 +13,7 @@ use etcd_backup_kubernetes::undelete::{
 };
 use itertools::Itertools;
 
-use super::objects::{AtEnd, Objects, Origin, Place};
+use super::objects::{AtEnd, ObjectOrigin, Objects, Place};
 use crate::args::ObjectArgs;
 use crate::reader::Cluster;
 use crate::span::{covered, late_start};
@@ -39,8 +39,8 @@ impl Advice<'_> {
     pub fn headline(&self) -> String {
         let number = count(self.found.offers.len(), "object");
         let counted = match &self.objects.origin {
-            Origin::State(state) => format!("{number} can be created again, from {}.", state.name),
-            Origin::Span(deletions) => {
+            ObjectOrigin::State(state) => format!("{number} can be created again, from {}.", state.name),
+            ObjectOrigin::Span(deletions) => {
                 let timeline = &deletions.timeline;
                 let first = format!("{number} can be created again, of those deleted {}.", covered(timeline));
                 [first].into_iter().chain(self.cluster.and_then(|cluster| late_start(timeline, cluster))).join(" ")
@@ -294,10 +294,10 @@ impl Advice<'_> {
             .optional("-n", self.selection.namespace.as_ref())
             .flag("--secrets", self.arguments.secrets);
         self.with_place(match &self.objects.origin {
-            Origin::Span(deletions) => {
+            ObjectOrigin::Span(deletions) => {
                 command.option("--since", deletions.timeline.from).option("--until", deletions.timeline.to)
             }
-            Origin::State(state) => match &state.backup {
+            ObjectOrigin::State(state) => match &state.backup {
                 Some(backup) if !matches!(backup.source, Source::Replay { .. }) => {
                     command.option("--backup", &backup.id)
                 }

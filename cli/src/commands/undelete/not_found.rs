@@ -8,7 +8,7 @@ use itertools::Itertools;
 use jiff::SignedDuration;
 
 use super::advice::{Advice, under};
-use super::objects::{AtEnd, Origin};
+use super::objects::{AtEnd, ObjectOrigin};
 use crate::error::Failure;
 use crate::span::{covered, late_start};
 
@@ -39,12 +39,14 @@ impl Advice<'_> {
     fn not_found(&self, missing: &[&Asked]) -> Vec<String> {
         let names = sanitize(&missing.iter().join(" and no "));
         let first = match &self.objects.origin {
-            Origin::State(state) if missing.is_empty() => format!("{} has nothing to print that matches.", state.name),
-            Origin::State(state) => format!("{} has no {names}.", state.name),
-            Origin::Span(deletions) if missing.is_empty() => {
+            ObjectOrigin::State(state) if missing.is_empty() => {
+                format!("{} has nothing to print that matches.", state.name)
+            }
+            ObjectOrigin::State(state) => format!("{} has no {names}.", state.name),
+            ObjectOrigin::Span(deletions) if missing.is_empty() => {
                 format!("No deleted object that can be printed was found {}.", covered(&deletions.timeline))
             }
-            Origin::Span(deletions) => {
+            ObjectOrigin::Span(deletions) => {
                 format!("No {names} was deleted {}, as far as the backups show.", covered(&deletions.timeline))
             }
         };

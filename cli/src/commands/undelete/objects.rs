@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use etcd_backup_backups::timeline::{Step, Timeline};
+use etcd_backup_backups::timeline::{Timeline, TimelineStep};
 use etcd_backup_kubernetes::clock::When;
 use etcd_backup_kubernetes::selection::{Selection, Survey};
 use etcd_backup_kubernetes::undelete::{
@@ -30,14 +30,14 @@ pub enum Place {
 type Places = BTreeMap<Box<[u8]>, Place>;
 
 pub struct Objects {
-    pub origin: Origin,
+    pub origin: ObjectOrigin,
     places: Places,
     /// What the last state has of the deleted keys, and of those that they may refer to.
     last: Places,
     database: Arc<Database>,
 }
 
-pub enum Origin {
+pub enum ObjectOrigin {
     State(Box<State>),
     Span(Box<Deletions>),
 }
@@ -68,7 +68,7 @@ impl Objects {
             places: places(state.database.live(&|key| needs(selection, key))?),
             last: Places::new(),
             database: Arc::clone(&state.database),
-            origin: Origin::State(Box::new(state)),
+            origin: ObjectOrigin::State(Box::new(state)),
         })
     }
 
@@ -89,8 +89,8 @@ impl Objects {
         };
         let mut deleted = Deleted::new(selection);
         let mut restores = Vec::new();
-        let fold = |step: Step| {
-            if let Step::Restored(when) = step {
+        let fold = |step: TimelineStep| {
+            if let TimelineStep::Restored(when) = step {
                 restores.push(when);
                 deleted.restart();
             }
@@ -115,7 +115,7 @@ impl Objects {
             places: by_key.iter().map(|(key, deletion)| (key.clone(), deletion.position)).collect(),
             last: places(last),
             database,
-            origin: Origin::Span(Box::new(Deletions { timeline, by_key, restores, going, file })),
+            origin: ObjectOrigin::Span(Box::new(Deletions { timeline, by_key, restores, going, file })),
         })
     }
 
@@ -127,20 +127,20 @@ impl Objects {
     pub fn read(&self, place: &Place) -> Result<Vec<u8>, ReadError> {
         match (*place, &self.origin) {
             (Place::Database(position), _) => self.database.value(&position),
-            (Place::File { offset, bytes }, Origin::Span(deletions)) => {
+            (Place::File { offset, bytes }, ObjectOrigin::Span(deletions)) => {
                 let mut value = vec![0; bytes];
                 deletions.file.read_exact_at(&mut value, offset)?;
                 Ok(value)
             }
-            (Place::File { .. }, Origin::State(_)) => unreachable!("the objects of a state are in its database"),
+            (Place::File { .. }, ObjectOrigin::State(_)) => unreachable!("the objects of a state are in its database"),
         }
     }
 
     /// `None` for one state.
     pub fn deletions(&self) -> Option<&Deletions> {
         match &self.origin {
-            Origin::State(_) => None,
-            Origin::Span(deletions) => Some(deletions),
+            ObjectOrigin::State(_) => None,
+            ObjectOrigin::Span(deletions) => Some(deletions),
         }
     }
 

@@ -89,7 +89,7 @@ fn detach_two_restored_volumes(account: &mut Account) {
 
 #[test]
 fn with_a_stack() {
-    let cases: [(Change, &str, &str); 25] = [
+    let cases: [(Damage, &str, &str); 25] = [
         (|_| {}, "OK, yes", "60 min ago"),
         // The first audits after the deployment
         (
@@ -206,7 +206,7 @@ fn with_a_stack() {
 
 #[test]
 fn without_a_stack() {
-    let cases: [(Change, &str, &str); 5] = [
+    let cases: [(Damage, &str, &str); 5] = [
         (|account| account.policies.ours.clear(), "WARNING, yes, policy_missing", "Nothing takes snapshots"),
         (
             |account| {

@@ -14,7 +14,7 @@ use crate::replay::Replay;
 
 /// What has happened from one backup to a later one.
 #[derive(Debug)]
-pub enum Step<'a> {
+pub enum TimelineStep<'a> {
     /// A log has each change. Only those of the wanted time count.
     Log { replay: &'a Replay, since: Timestamp, until: Timestamp },
     /// There are only the earlier and the later database.
@@ -42,7 +42,7 @@ impl Change<'_> {
     }
 }
 
-impl Step<'_> {
+impl TimelineStep<'_> {
     /// Shows a survey the objects of this step, also those that haven't changed.
     pub fn survey(&self, survey: &mut Survey) -> Result<(), ReadError> {
         match self {

@@ -14,7 +14,7 @@ use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, more, sanitize, utc};
 use crate::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use crate::shell::{Shell, ShellCommand};
-use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, in_other_region};
+use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, Unchecked, in_other_region};
 
 /// A name that differs from that of another cluster in at most this many letters is probably mistyped.
 const TYPOS_MAX: usize = 2;
@@ -153,11 +153,13 @@ fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, requ
         return format!("{what} Did you mean {similar}?");
     }
     let mut text = format!("{what} Check the name, the Region and the account.");
-    text += match &deletion.files {
-        Files::Unknown(None) => " To search kops's backups, too, name its state store with --state.",
-        Files::Lost(lost) if lost.may_have_versions => " If it was deleted, the bucket's versions may have its files.",
-        _ => "",
-    };
+    match &deletion.files {
+        Files::Unknown(None) => text += &format!(" {}", Unchecked::StateStore),
+        Files::Lost(lost) if lost.may_have_versions => {
+            text += " If it was deleted, the bucket's versions may have its files."
+        }
+        _ => {}
+    }
     if !others.is_empty() {
         text += &format!(" These clusters exist:\n{}", others.lines(|name| format!("  {name}")));
     }
@@ -219,7 +221,7 @@ impl NoBackup {
             lines.push(self.unusable.to_string());
         }
         if self.lacks_state_store && !self.is_named {
-            lines.push("No state store is set. Name it with --state, or in the stack's parameter StateStore.".into());
+            lines.push(Unchecked::StateStore.to_string());
         }
         lines.extend(self.state_store_warnings.iter().map(|warning| warning.text(request.shell)));
         lines.extend(self.next_step(request));

@@ -2,25 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Something that was not looked at.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Something that was not looked at. It is displayed with what changes that.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 pub enum Unchecked {
-    /// kops's backups and control files, because no state store is set.
+    /// kops's backups and control files. Every message says this in the same words.
+    #[strum(to_string = "kops's backups weren't searched, and its control files weren't checked, because no state \
+                         store is set. Name it with --state, or in the stack's parameter StateStore.")]
     StateStore,
-}
-
-impl Unchecked {
-    /// What is unknown, and how to change that. `is_local` is true if the work is done without a stack.
-    pub fn text(&self, is_local: bool) -> String {
-        match self {
-            Self::StateStore => format!(
-                "kops's backups weren't searched, and its control files weren't checked, because {}",
-                if is_local {
-                    "its state store is unknown. Name it with --state or KOPS_STATE_STORE."
-                } else {
-                    "the stack doesn't know its state store. Set the parameter StateStore."
-                }
-            ),
-        }
-    }
 }
