@@ -1,6 +1,7 @@
 """Runs a real etcd on this machine."""
 
 import base64
+import itertools
 import json
 import os
 import shutil
@@ -82,10 +83,17 @@ def encode(value: str | bytes) -> str:
     return base64.b64encode(value if isinstance(value, bytes) else value.encode()).decode()
 
 
+# Each test process has its own hundred. They are below the ports that the kernel gives to outgoing connections, which
+# could take a port before its server has started.
+_PORTS = itertools.cycle(range(10_000 + os.getpid() % 200 * 100, 30_000, 2)[:50])
+
+
 def free_port() -> int:
     """A port with a free one behind it."""
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as first, suppress(OSError):
-            port = first.getsockname()[1]
-            with socket.create_server(("127.0.0.1", port + 1)):
-                return port
+    for port in _PORTS:
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + 1)),
+        ):
+            return port

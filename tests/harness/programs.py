@@ -11,6 +11,7 @@ _HOW_TO_INSTALL = {
     "etcd": "apt install etcd-server",
     "etcdctl": "apt install etcd-client",
     "helm": _KUBERNETES,
+    "jq": "apt install jq",
     "kube-apiserver": _KUBERNETES,
     "kube-controller-manager": _KUBERNETES,
     "kubectl": _KUBERNETES,
