@@ -96,6 +96,7 @@ def masked(text):
     text = re.sub(r"\b(r|snap|vol|i|policy)-[0-9a-f]{8,}\b", r"\1-ID", text)
     text = re.sub(r"(?<![\d:])\d?\d:\d\d(:\d\d(\.\d+)?)?(?!\d)", "TIME", text)
     text = re.sub(r"\b\d+ (second|minute)s?\b", "SOME TIME", text)
+    text = re.sub(r"\b\d+ min ago +", "SOME TIME ago  ", text)
     text = re.sub(r"\b[0-9a-f]{8}-[0-9a-f-]{27}\b|AKIA\w{16}", "ID", text)
     return re.sub(r" +$", "", text, flags=re.MULTILINE)
 
@@ -343,6 +344,7 @@ def test_the_usual_errors_say_what_to_do(aws, cluster):
         run(aws, "status k8s.mycompany.tdl", 1),
         run(aws, "cancel k8s.mycompany.tdl", 1),
         run(aws, f"{line} --local", 1, {"KOPS_STATE_STORE": None}),
+        run(aws, f"{line} --local --state none", 1),
     ]
     expired = "The security token included in the request is expired"
     aws.fail("lambda", "Invoke", code="ExpiredTokenException", status=403, message=expired)
@@ -359,6 +361,7 @@ def test_the_usual_errors_say_what_to_do(aws, cluster):
         NAME,
         NAME,
         NAME,
+        "--state",
         "--state",
         "aws sso login",
         "aws sso login",
@@ -388,7 +391,7 @@ def test_a_broken_file_of_state_only_stops_what_needs_records(aws, cluster):
     file.write_text("{")
     run(aws, f"list {NAME}")
     assert "kube-system" in run(aws, f"get {NAME} namespaces").stdout
-    assert "You can delete the file" in run(aws, f"restore {NAME}", 1).stderr
+    assert "A new plan needs nothing from it" in run(aws, f"restore {NAME}", 1).stderr
 
 
 def test_a_profile_with_credential_process_works(aws, cluster):

@@ -389,6 +389,6 @@ def test_another_backup_is_used_if_one_is_damaged(aws, tmp_path):
 
 
 def test_a_cluster_without_snapshots_is_an_error(aws):
-    assert re.match("ClusterNotFound: .*Check the Region", error_of(aws, "k8s.mycompany.tld", "-n shop"))
+    assert re.match("ClusterNotFound: .*Check the name, the Region", error_of(aws, "k8s.mycompany.tld", "-n shop"))
     cluster = aws.cluster(etcd_clusters=("main",), control_plane_nodes=1)
     assert error_of(aws, cluster.name, "-n shop").startswith("NoBackup")

@@ -337,7 +337,7 @@ def test_an_alarm_tells_the_topic_when_critical_findings_begin_and_end(aws, rele
 
     aws.cluster(control_plane_nodes=1)
     description = alarm["AlarmDescription"]["Fn::Sub"].replace("${AWS::Region}", aws.region)
-    assert "CRITICAL policy_missing" in run_commands(aws, description, "etcd-backup ")
+    assert "CRITICAL  policy_missing" in run_commands(aws, description, "etcd-backup ")
     aws.invoke("converge", {})
     aws.invoke("audit", {})
     values = [

@@ -147,7 +147,7 @@ def test_what_the_audit_sees_overrules_an_older_check_until_the_deletion_counts_
     aws.advance(days=4)
     named = audit(aws, cluster)
     assert aws.invoke("audit", {})["findings"] == named["findings"] == []
-    assert "how to bring it back" in named["text"]
+    assert leads_to_page(named["text"])
 
 
 def test_the_page_only_brings_back_the_files_that_were_lost_with_the_keys(aws):

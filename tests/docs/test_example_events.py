@@ -29,6 +29,7 @@ def test_every_event_does_what_its_name_says(aws):
     taken = {snapshot["id"] for snapshot in send("restore/backup")["backups"]}
     aws.advance(minutes=20)
     assert taken <= {backup["id"] for backup in send("restore/list")["backups"]}
+    assert send("restore/check")["restorable"] is True
     assert send("restore/schedule") == {}
     for name in ("all-clusters", "one-cluster", "schedule"):
         assert [(one["cluster"], one["restorable"]) for one in send(f"audit/{name}")["clusters"]] == [

@@ -315,8 +315,8 @@ def test_a_refusal_changes_nothing(aws, arrange, event, error, message):
         aws.invoke("restore", {"cluster": cluster.name, **event})
     assert refused.value.type == error
     assert re.search(f"\nMore: etcd-backup explain ({error}|deleted-cluster)$", refused.value.message)
-    # What was found in the backups is remembered.
-    assert {call.operation for call in writes(aws)} <= {"UpdateItem"}
+    # The table remembers the check, and what was found in the backups.
+    assert {call.operation for call in writes(aws)} <= {"PutItem", "UpdateItem"}
     if re.search("^etcd-backup ", refused.value.message, re.MULTILINE):
         run_commands(aws, refused.value.message, "etcd-backup ")
 

@@ -91,12 +91,12 @@ def test_each_field_is_removed_in_turn(aws, cluster, kind):
 
 def test_only_an_unreadable_unfinished_restore_is_an_error_and_only_for_its_cluster(aws):
     cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    aws.cluster(OTHER, control_plane_nodes=1).back_up()
     stopped_at(aws, cluster, "creating_volumes")
     record = stored(aws, NAME)
     del record["entries"][-1]["volumes"]
     store(aws, NAME, record)
     assert "aws dynamodb delete-item" in refusal(ask, aws, cluster, "status").message
 
-    aws.cluster(OTHER, control_plane_nodes=1).back_up()
     aws.invoke("restore", SCHEDULED_EVENT)
     assert [one["restorable"] for one in aws.invoke("audit", {})["clusters"]] == [True, True]

@@ -234,16 +234,17 @@ def test_backups_are_overdue_after_two_hours_or_four_intervals(aws, cluster, int
         s3.put_object(**file, Body=yaml.dump(spec))
     cluster.back_up_by_kops(store)
     aws.advance(minutes=hours * 60 - 5)
-    assert not [found for found in audit(aws)[0] if "of main" in found]
+    overdue = f"has stopped making backups of main of {cluster.name}"
+    assert overdue not in aws.invoke("audit", {}, settings=SETTINGS)["text"]
     aws.advance(minutes=10)
-    assert [found for found in audit(aws)[0] if "has stopped making backups of main" in found]
+    assert overdue in aws.invoke("audit", {}, settings=SETTINGS)["text"]
 
 
 def test_an_unreadable_state_store_is_a_warning(aws, cluster):
     Store(aws, cluster).lose(CREATED)
     aws.fail("s3", "ListObjectsV2", count=99, code="AccessDenied", status=403)
-    [found], text = audit(aws)
-    assert "s3:ListBucket failed" in found and f"WARNING  {cluster.name}  state_store_unsafe" in text
+    text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
+    assert "s3:ListBucket failed" in text and f"WARNING  {cluster.name}  state_store_unsafe" in text
 
 
 def test_a_restore_that_etcd_manager_would_undo_is_refused(aws, cluster, tmp_path):

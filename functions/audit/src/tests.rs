@@ -1058,8 +1058,10 @@ fn advice_on_policies_and_restores() {
     }), @"
     WARNING  policy_unmanaged
     converge doesn't manage the DLM policy policy-1 yet.
-    See what converge would change, and how to apply that:
+    See what converge would change:
     etcd-backup converge --region eu-west-2
+    If Terraform doesn't manage it any more, apply that:
+    etcd-backup converge --yes --region eu-west-2
     More: etcd-backup explain policy_unmanaged
 
     WARNING  policy_unmanaged

@@ -2,7 +2,7 @@
 
 use etcd_backup_aws::sns::Subscribers;
 use etcd_backup_core::cluster::tags::OFF;
-use etcd_backup_core::format::short_list;
+use etcd_backup_core::format::{more, short_list};
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store;
@@ -55,7 +55,9 @@ pub fn notes(context: &Context) -> Vec<String> {
     let off = context.off.iter();
     notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));
     let deleted = context.deleted.keys();
-    notes.extend(deleted.map(|name| format!("{name} is not audited, because it was deleted over 4 days ago.")));
+    notes.extend(deleted.map(|name| {
+        format!("{name} is not audited, because it was deleted over 4 days ago.\n{}", more("deleted-cluster"))
+    }));
     for (name, _) in account.records.iter().filter(|(_, records)| records.are_restores_unreadable) {
         notes.push(format!("A record of {name} can't be read, so findings may ignore its restores."));
     }

@@ -19,8 +19,11 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     let AuditedCluster { name, health, .. } = cluster;
     if let Some(deletion) = cluster.deletion() {
         let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
-        let next_step = "If that was on purpose, do nothing: this finding ends 4 days after its last backup. Otherwise \
-                         follow this runbook:\netcd-backup explain deleted-cluster";
+        let next_step = format!(
+            "If that was on purpose, do nothing: this finding ends 4 days after its last backup.\n{}\nAll steps that \
+             bring it back: etcd-backup explain deleted-cluster",
+            deletion.next_step(name, context.shell)
+        );
         return vec![Finding::critical(Kind::VolumeMissing, message, next_step).obstacle_if(true)];
     }
     if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {

@@ -63,7 +63,10 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     };
     if !policy.is_adopted() {
         let message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
-        let next_step = format!("See what converge would change, and how to apply that:\n{}", context.shell.converge());
+        let (show, apply) = (context.shell.converge(), context.shell.converge_and_apply());
+        let next_step = format!(
+            "See what converge would change:\n{show}\nIf Terraform doesn't manage it any more, apply that:\n{apply}"
+        );
         findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
     }
     for Policy { id, .. } in others {

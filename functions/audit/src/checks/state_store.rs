@@ -69,12 +69,15 @@ pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<
     if cluster.state_store.check_boot().is_err() && cluster.state_store.found_in.is_empty() {
         return Vec::new();
     }
-    let mut problems = cluster.store_problems(context.now);
+    let problems = cluster.store_problems(context.now);
     // Without its volumes, etcd-manager makes no backups.
-    problems.retain(|problem| {
-        problem.risk() != Risk::None || !(cluster.health.needs_restore(&problem.etcd_cluster) || cluster.is_restoring())
+    let lacks_volumes = |name| {
+        cluster.health.needs_restore(name) && cluster.health.members(name).iter().any(|member| member.volume.is_none())
+    };
+    let problems = problems.iter().filter(|problem| {
+        problem.risk() != Risk::None || !(lacks_volumes(&problem.etcd_cluster) || cluster.is_restoring())
     });
-    let findings = problems.iter().map(|problem| {
+    let findings = problems.map(|problem| {
         let cause = problem.bucket_with_rule().map_or(format!("{} {}", cluster.name, problem.cause()), str::to_owned);
         Finding::critical(Kind::StateStoreUnsafe, problem.message(), problem.next_step(context.shell))
             .with_cause(cause)
