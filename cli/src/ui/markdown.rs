@@ -28,7 +28,7 @@ fn render_in(columns: usize, markdown: &str, command_for: impl Fn(&str) -> Optio
     for event in Parser::new_ext(markdown, Options::ENABLE_TABLES) {
         match event {
             Event::Text(text) => page.words += &text,
-            Event::Code(code) => page.words += &format!("`{code}`"),
+            Event::Code(code) => page.words += &format!("`{}`", code.replace(' ', NO_BREAK)),
             Event::SoftBreak => page.words.push(' '),
             Event::Start(Tag::Strong) => page.words += &format!("{BOLD}"),
             Event::End(TagEnd::Strong) => page.words += &format!("{BOLD:#}"),
@@ -100,7 +100,10 @@ impl Page {
                 self.text += "\n\n";
             }
             TagEnd::TableCell => self.cells.push(take(&mut self.words)),
-            TagEnd::TableHead => self.header = take(&mut self.cells),
+            TagEnd::TableHead => {
+                self.header = take(&mut self.cells);
+                self.text.extend(self.header.first().filter(|name| !name.is_empty()).map(|name| format!("{name}:\n")));
+            }
             TagEnd::TableRow => self.end_row(),
             TagEnd::List(_) | TagEnd::Table if !self.text.ends_with("\n\n") => self.text.push('\n'),
             _ => {}
@@ -118,8 +121,7 @@ impl Page {
     /// The first cell is an item, and the others are below it. If there are several, each has its column's name.
     fn end_row(&mut self) {
         let cells = take(&mut self.cells);
-        let is_condition = self.header[0] == "If";
-        self.text += &self.wrapped(&cells[0], if is_condition { "- If " } else { "- " }, 2);
+        self.text += &self.wrapped(&cells[0], "- ", 2);
         for (name, cell) in self.header.iter().zip(&cells).skip(1).filter(|(_, cell)| !cell.is_empty()) {
             let words = if cells.len() > 2 { format!("{name}: {cell}") } else { cell.clone() };
             self.text += &self.wrapped(&words, "    ", 4);
@@ -154,8 +156,8 @@ mod tests {
                 "<!-- output: a -->\n```text\nA line that is too long stays whole\n```",
                 "  A line that is too long stays whole",
             ),
-            ("| If | Then |\n|---|---|\n| it rains | Stay. |", "- If it rains\n    Stay."),
-            ("| Name | Default | Unit |\n|---|---|---|\n| a | 1 | |", "- a\n    Default: 1"),
+            ("| If | Then |\n|---|---|\n| it rains | Stay. |", "If:\n- it rains\n    Stay."),
+            ("| Name | Default | Unit |\n|---|---|---|\n| a | 1 | |", "Name:\n- a\n    Default: 1"),
         ] {
             let text = render_in(30, markdown, |link| Some(format!("show {link}")));
             assert_eq!(strip_str(&text).to_string(), expected);
