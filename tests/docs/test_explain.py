@@ -61,6 +61,11 @@ def test_an_unknown_topic_is_wrong_usage_and_gets_the_nearest_names():
     assert re.findall(r"explain (\w+)", run.stderr)[0] == "snapshot_missing"
 
 
+def test_no_message_names_a_path_of_the_documentation():
+    code = re.sub(r"//.*|include_str!.*", "", SOURCES)
+    assert not re.findall(r"\bdocs/\S*", code)
+
+
 def test_the_overviews_link_to_each_page_finding_and_error():
     index = (ROOT / "docs/README.md").read_text()
     assert [page for page in PAGES if f"{page}.md)" not in index] == []

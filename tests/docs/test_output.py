@@ -86,7 +86,6 @@ def test_getting_started(aws):
     aws.settings["DRILL_INTERVAL_DAYS"] = "7"
     cluster = deploy(aws)
     wait_until(aws, cluster, "22 07:45")
-    aws.invoke("restore", {"cluster": NAME, "action": "plan"})
     with Page(aws, "docs/getting-started.md") as page:
         assert page.run("converge").startswith("Nothing to change.")
         assert page.run("audit").startswith("OK")
