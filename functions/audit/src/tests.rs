@@ -491,15 +491,19 @@ fn clusters_that_could_not_be_restored() {
         account.volumes.iter_mut().for_each(|volume| volume.created = time("22T06:30"));
     }), @"");
     // The daily run has begun after the check. It has crashed if its lease has run out.
-    let leased_until = |until: &str| {
-        found(|account| {
-            let run = DailyRun { began_at: time("22T07:10"), has_no_backup: false, kept: None, lock_failure: None };
-            records(account).daily_run.add(run);
-            records(account).daily_run.leased_until = Some(time(until));
-        })
+    let lease = |account: &mut Account, until: &str| {
+        let run = DailyRun { began_at: time("22T07:10"), has_no_backup: false, kept: None, lock_failure: None };
+        records(account).daily_run.add(run);
+        records(account).daily_run.leased_until = Some(time(until));
     };
-    assert_snapshot!(leased_until("22T07:31"), @"");
-    assert_snapshot!(leased_until("22T07:25"), @"not_restorable");
+    assert_snapshot!(found(|account| lease(account, "22T07:31")), @"");
+    assert_snapshot!(found(|account| lease(account, "22T07:25")), @"not_restorable");
+    // A crash doesn't hide that the check before it has failed.
+    let after_refusal = audit_after(|account| {
+        has_no_backup(account);
+        lease(account, "22T07:25");
+    });
+    assert_eq!(after_refusal.clusters[0].restorable, Some(false));
 
     let last_check = |at: &str| found(|account| check(account).began_at = time(at));
     assert_snapshot!(last_check("20T07:30"), @"");

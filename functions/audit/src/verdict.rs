@@ -28,6 +28,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    const INCONCLUSIVE: Self = Self::Unknown("the latest check has failed");
+
     pub fn is_restorable(self) -> Option<bool> {
         match self {
             Self::Yes => Some(true),
@@ -39,13 +41,17 @@ impl Verdict {
 
 /// The verdict, and the finding that explains it. `has_obstacle` is true if another finding prevents a restore.
 pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
-    const FAILED: Verdict = Verdict::Unknown("the latest check has failed");
     if has_obstacle {
         return (Verdict::No, None);
     }
-    if let Some(finding) = check_crashed(context, cluster) {
-        return (FAILED, Some(finding));
+    let (verdict, finding) = by_latest_check(context, cluster);
+    match crashed(context, cluster) {
+        Some(crash) if verdict != Verdict::No => (Verdict::INCONCLUSIVE, Some(crash)),
+        _ => (verdict, finding),
     }
+}
+
+fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<Finding>) {
     let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
@@ -56,7 +62,7 @@ pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) ->
                 None => (Verdict::Yes, old_backup(context, cluster, plan)),
             }
         }
-        (None, _) => (FAILED, Some(check_failed(context, cluster, check))),
+        (None, _) => (Verdict::INCONCLUSIVE, Some(inconclusive(context, cluster, check))),
         (_, Err(problem)) if awaits_first_snapshots(context, cluster, problem) => {
             (Verdict::Unknown("the first snapshots aren't due yet"), None)
         }
@@ -112,7 +118,9 @@ fn began_anew(context: &Context, cluster: &AuditedCluster, check: &Check) -> Opt
         utc(began_at),
         utc(check.began_at)
     );
-    Some(Finding::critical(Kind::NotRestorable, message, check_now(context, cluster)))
+    let audit = context.shell.audit(Some(&cluster.name));
+    let next_step = format!("See whether your data is there, and check again:\nkubectl get namespaces\n{audit}");
+    Some(Finding::critical(Kind::NotRestorable, message, next_step))
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
@@ -140,14 +148,15 @@ fn old_backup(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Optio
     Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)))
 }
 
-fn check_failed(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
+/// AWS has failed temporarily, so the check shows nothing.
+fn inconclusive(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
     let why = check.problem(context.shell).unwrap_or_default();
     let message = format!("The check of {} has failed for {}:\n{why}", utc(check.began_at), cluster.name);
     Finding::warning(Kind::NotRestorable, message, check_now(context, cluster))
 }
 
 /// The lease of the daily run has run out, and no check was recorded since it began.
-fn check_crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let record = &cluster.records?.daily_run;
     let began_at = record.latest()?.began_at;
     let checked_at = cluster.check().map_or(Timestamp::MIN, |check| check.began_at);

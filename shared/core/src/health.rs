@@ -153,9 +153,11 @@ impl<'a> Observation<'a> {
             let deletion = Deletion { files: self.state_store.files(), has_backup: !self.backups.all.is_empty() };
             return if self.has_groups { ClusterState::Lost } else { ClusterState::Deleted(deletion.into()) };
         }
-        let unread = self.maybe_filled(main);
-        if most(main, |member| member.lack.is_none() || member.volume.as_ref().is_some_and(|id| unread.contains(id))) {
-            return ClusterState::Unknown(Uncertainty::Unread(unread));
+        let maybe_filled = self.maybe_filled(main);
+        if most(main, |member| {
+            member.lack.is_none() || member.volume.as_ref().is_some_and(|id| maybe_filled.contains(id))
+        }) {
+            return ClusterState::Unknown(Uncertainty::Unread(maybe_filled));
         }
         let voters = main.iter().filter(|member| !member.is_joining);
         ClusterState::NoQuorum(voters.filter_map(|member| Some((member.key.clone(), member.lack?))).collect())
@@ -249,7 +251,7 @@ impl<'a> Observation<'a> {
             && !older.any(|backup| backup.member.as_ref() == Some(&key.member))
     }
 
-    /// The blank volumes that etcd may have filled without anything showing it.
+    /// The attached blank volumes that etcd may have filled without anything showing it.
     ///
     /// etcd fills a volume from the other members, so that only works for one after the other. kops's backups would
     /// show it.
@@ -259,7 +261,10 @@ impl<'a> Observation<'a> {
             blank.filter_map(|member| self.volumes.iter().find(|one| Some(&one.id) == member.volume.as_ref()));
         let is_unread =
             |volume: &Volume| self.snapshots_of(volume).all(|one| !self.backups.known.contains_key(&one.id));
-        let unread = volumes.filter(|volume| is_unread(volume)).sorted_by_key(|volume| volume.created).collect_vec();
+        let unread = volumes
+            .filter(|volume| volume.attachment.is_some() && is_unread(volume))
+            .sorted_by_key(|volume| volume.created)
+            .collect_vec();
         let are_apart = unread.iter().tuple_windows().all(|(a, b)| a.created + FILLED_AFTER < b.created);
         if main.len() == 1 || !are_apart || self.state_store.backup_store(&MAIN.into()).is_some() {
             return BTreeSet::new();

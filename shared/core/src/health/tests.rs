@@ -11,7 +11,8 @@ const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 /// The state of a cluster that has a letter for each volume of the members `a`, `b` and `c`, separated by spaces.
 ///
 /// `U` is in use, `d` is detached, `f` has failed, and `-` doesn't exist. `1` and `2` were created blank that many
-/// hours ago, and `G` is like `1` with a good snapshot. `n` has lost the tags of its cluster, and `x` also its `Name`.
+/// hours ago. So was `3`, which is detached. `G` is like `1` with a good snapshot.
+/// `n` has lost the tags of its cluster, and `x` also its `Name`.
 /// `S` has an old snapshot of an etcd with three members, and `s` of one with a single member.
 /// A restore has untagged `O`, and `o`, which is detached. It has created `w`, and has decided to keep `W`.
 fn state(members: &str) -> ClusterState {
@@ -43,7 +44,7 @@ fn state(members: &str) -> ClusterState {
             volume.state = if is("f") { VolumeState::Error } else { VolumeState::Usable };
             volume.created = NOW - i64::from(hours).hours();
             volume.is_from_snapshot = is("wW");
-            volume.attachment.take_if(|_| is("dowW"));
+            volume.attachment.take_if(|_| is("dowW3"));
             volumes.push(volume);
         }
     }
@@ -96,6 +97,7 @@ fn the_volumes_show_the_state() {
         ("U - -", "no_quorum"),
         ("U d f", "no_quorum"),
         ("U 1 1", "no_quorum"),
+        ("U 3 -", "no_quorum"),
         ("o o o", "no_quorum"),
         ("- - -", "lost"),
         ("w w w", "lost"),
