@@ -36,18 +36,21 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         join_all(workers).await.into_iter().for_each(log_failure);
         return Ok(());
     }
-    if let Some(worker) = all.values().find_map(|records| work(&records.drills)) {
+    let drill = all.values().find_map(|records| work(&records.drills));
+    let mut is_first_work = drill.is_none();
+    if let Some(worker) = drill {
         log_failure(worker.await);
     }
     // One after the other, because each backup takes room on the disk.
     let nothing = Remembered::default();
-    for (index, (cluster, volumes)) in find_clusters(context).await?.iter().enumerate() {
+    for (cluster, volumes) in &find_clusters(context).await? {
         let remembered = all.get(cluster).unwrap_or(&nothing);
-        let has_time = index == 0 || context.time_left().as_secs() >= RUN_SECONDS_MIN;
+        let has_time = is_first_work || context.time_left().as_secs() >= RUN_SECONDS_MIN;
         let is_off = Cluster::find(cluster, volumes, []).is_off();
         let with_drill = !is_off && is_drill_due(remembered, context.settings, now);
         if has_time && is_run_due(remembered, volumes, with_drill, context.settings, now) {
             log_failure(daily_run(context, cluster, remembered, with_drill).await);
+            is_first_work = false;
         }
     }
     Ok(())
