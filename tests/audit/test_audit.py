@@ -443,7 +443,7 @@ def test_the_target_tags_on_the_page_on_costs_leave_root_volumes_alone(aws):
 
 
 def test_an_unreadable_record_hides_no_other_cluster(aws, backed_up):
-    item = {"cluster": {"S": "old.mycompany.tld"}, "version": {"S": "1"}, "record": {"S": "{"}}
+    item = {"cluster": {"S": "old.mycompany.tld"}, "version": {"S": "1"}, "record": {"S": "{}"}}
     aws.default_settings()
     aws.boto("dynamodb").put_item(TableName="restores", Item=item)
     backed_up.lose_volumes("main/c")

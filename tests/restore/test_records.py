@@ -6,6 +6,7 @@ import json
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.images import put_on, replaced_image
 from harness.restore_helpers import ask, calls_of, plan, refusal, small_cluster, stopped_at, work_on
 
 NAME, OTHER = "k8s.mycompany.tld", "other.mycompany.tld"
@@ -99,4 +100,19 @@ def test_only_an_unreadable_unfinished_restore_is_an_error_and_only_for_its_clus
     assert "aws dynamodb delete-item" in refusal(ask, aws, cluster, "status").message
 
     aws.invoke("restore", SCHEDULED_EVENT)
-    assert [one["restorable"] for one in aws.invoke("audit", {})["clusters"]] == [True, True]
+    audit = aws.invoke("audit", {})
+    assert [one["restorable"] for one in audit["clusters"]] == [False, True]
+    assert "aws dynamodb delete-item" in audit["text"]
+
+
+def test_a_backup_is_read_again_if_what_was_found_in_it_lacks_a_field(aws, cluster):
+    table = aws.boto("dynamodb")
+    item = table.get_item(TableName="restores", Key={"cluster": {"S": f"{NAME}/backups"}})["Item"]
+    for backup in item.keys() - {"cluster"}:
+        found = json.loads(item[backup]["S"])
+        del found["good"]["kubernetes_id"]
+        item[backup]["S"] = json.dumps(found)
+    table.put_item(TableName="restores", Item=item)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(days=1)
+    assert refusal(plan, aws, cluster).type == "BackupDoubtful"

@@ -77,6 +77,8 @@ async fn attempt(
     began_at: Timestamp,
 ) -> Result<(Plan, Option<OpenBackup>), Problem> {
     let Context { aws, settings, .. } = context;
+    // No restore can begin beside an unfinished one whose record can't be read.
+    context.records.restores(&event.cluster).await?;
     let mut catalog = Catalog::new(aws, settings, &event.cluster).await?;
     if let Some(error) = catalog.state_store.outage()
         && Timestamp::now() < began_at + STATE_STORE_AWAITED

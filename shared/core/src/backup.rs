@@ -128,6 +128,8 @@ pub enum Verification {
 }
 
 /// What is in a good backup.
+///
+/// Each field must be in the stored form, also an `Option`. A backup that an earlier version has read is then read again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupMetadata {
     /// The newest time that the API server has written into the data. If there is none, it is the time of the backup.
@@ -138,13 +140,16 @@ pub struct BackupMetadata {
     pub revision: u64,
     pub keys: usize,
     /// What is wrong with this copy of the data, although it can be restored.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub fault: Option<Fault>,
     /// The names of the keys that objects are encrypted with.
     pub encryption_keys: Vec<String>,
     pub secrets: usize,
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub kubernetes_id: Option<String>,
     /// The version of the control-plane nodes' kubelets, for example `1.34.3`.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub kubernetes_version: Option<String>,
     pub namespaces: usize,
     pub pods: usize,
@@ -153,6 +158,7 @@ pub struct BackupMetadata {
     /// The ids of etcd's members. An etcd that is restored or created anew has other ones.
     pub member_ids: Vec<u64>,
     /// The version of etcd that ran.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub etcd_version: Option<String>,
     pub size_bytes: u64,
     /// Whether the member's volume is full, so that etcd stops at its next write.

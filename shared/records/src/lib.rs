@@ -161,10 +161,10 @@ impl<'a> Records<'a> {
             let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
             let remembered = all.entry(cluster.into()).or_default();
             match topic {
-                "" => match parse(key, item) {
-                    Ok(restores) => remembered.restores = restores,
-                    Err(_) => remembered.are_restores_unreadable = true,
-                },
+                "" => {
+                    remembered.restores = parse(key, item).unwrap_or_default();
+                    remembered.are_restores_unreadable = remembered.restores.entries.is_empty();
+                }
                 CHECK => remembered.check = readable(key, item).entries.pop(),
                 DAILY_RUN => remembered.daily_run = readable(key, item),
                 DRILLS => remembered.drills = readable(key, item),
