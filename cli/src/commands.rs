@@ -67,7 +67,8 @@ pub enum Command {
     #[command(after_help = "Example:\n  etcd-backup status k8s.mycompany.tld --watch")]
     Status(status::Arguments),
     /// End a restore that hasn't touched the cluster yet
-    #[command(after_help = "This deletes the volumes and snapshots that the restore has created.\n\n\
+    #[command(after_help = "This deletes the volumes and snapshots that the restore has created. Once the \
+        control-plane nodes are being replaced, it only ends a restore that has stopped with a problem.\n\n\
         Example:\n  etcd-backup cancel k8s.mycompany.tld")]
     Cancel(RestoreArgs),
     /// Rehearse a restore up to its new volumes, and delete them

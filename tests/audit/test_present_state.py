@@ -167,6 +167,7 @@ def test_a_check_that_crashes_hides_no_other_cluster(aws, cluster):
     run = aws.command("audit", "-o", "json")
     assert [one["restorable"] for one in json.loads(run.stdout)["clusters"]] == [None, False]
     assert run.returncode == 3 and f"{cluster.name} could not be checked now" in run.stderr
+    assert aws.command("audit", cluster.name).returncode == 1
 
 
 def test_a_person_who_may_not_invoke_restore_gets_the_stored_check(aws, cluster):

@@ -20,36 +20,39 @@ pub struct Arguments {
 }
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
-    let warnings = check(&arguments.cluster, client).await;
+    let failures = check(&arguments.cluster, client).await;
     let event = json!({"clusters": arguments.cluster, "alert": false});
     let response: Value = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
     client.ui.findings(&response, response["text"].as_str().unwrap_or_default());
-    warnings.iter().for_each(|warning| client.ui.warning(warning));
-    Ok(Exit::NeedsAttention.when(response["worst"] == "critical"))
+    for (what, failure) in &failures {
+        let why = failure.message.lines().next().unwrap_or_default();
+        client.ui.warning(&format!("{what} could not be checked now, so the audit shows the last stored check: {why}"));
+    }
+    if response["worst"] == "critical" {
+        return Ok(Exit::NeedsAttention);
+    }
+    // A check that has begun and crashed says that something is wrong. One that may not be asked for says nothing.
+    Ok(Exit::Failed.when(failures.iter().any(|(_, failure)| failure.is_lost_response())))
 }
 
-/// Checks the named clusters, or all. Returns a warning for each reason why the audit must use an earlier check.
-async fn check(named: &[ClusterName], client: &Client<'_>) -> Vec<String> {
-    let warning = |what: &str, failure: Failure| {
-        let reason = failure.message.lines().next().unwrap_or_default();
-        format!("{what} could not be checked now, so the audit shows the last stored check: {reason}")
-    };
+/// Checks the named clusters, or all. Returns what could not be checked, and why.
+async fn check(named: &[ClusterName], client: &Client<'_>) -> Vec<(String, Failure)> {
     let mut clusters = named.to_vec();
     if clusters.is_empty() {
         match client.call::<ClusterList>(Function::Restore, json!({"action": Action::List})).await {
             Ok(list) => clusters = list.clusters,
-            Err(failure) => return vec![warning("The clusters", failure)],
+            Err(failure) => return vec![("The clusters".to_owned(), failure)],
         }
     }
-    let mut warnings = Vec::new();
+    let mut failures = Vec::new();
     for (number, cluster) in (1..).zip(&clusters) {
         client.ui.begin(&format!("Checking {cluster} ({number} of {})", clusters.len()));
         let checked = client.send::<CheckStatus>(&Event::new(Action::Check, cluster)).await;
         client.ui.end_line(false);
         // The audit says that, too.
         if let Some(failure) = checked.err().filter(|failure| !failure.is(ErrorKind::ClusterNotFound)) {
-            warnings.push(warning(cluster.as_str(), failure));
+            failures.push((cluster.to_string(), failure));
         }
     }
-    warnings
+    failures
 }
