@@ -138,7 +138,9 @@ def test_a_cluster_whose_attached_volumes_have_lost_all_other_tags_is_not_lost(a
     answer = aws.invoke("restore", {"cluster": NAME})
     assert (answer["stage"], answer["cluster_state"]) == ("planned", "in_use" if kept else "unknown")
     assert not changes(aws)
-    assert "volume_missing" not in aws.invoke("audit", {})["text"]
+    assert "old ones are gone" not in answer["text"]
+    text = aws.invoke("audit", {})["text"]
+    assert "volume_missing" not in text and f"CRITICAL  {NAME}  volume_tag_wrong" in text
 
 
 def test_a_second_volume_without_a_role_tag_is_taken_over(aws):
@@ -213,7 +215,7 @@ def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
             answer = get_answer()
         except FunctionError as error:
             answer = {"errorMessage": error.message}
-        text = answer.get("summary") or answer["errorMessage"]
+        text = answer.get("summary") or answer.get("text") or answer["errorMessage"]
         story.append(f"{aws.now:%T} {text.splitlines()[0]}")
         assert not was_down or running_members(aws) or not re.search(ALL_IS_WELL, text), "\n".join([*story, text])
         return answer

@@ -83,6 +83,7 @@ fn all_checks(context: &Context) -> Vec<Finding> {
             losses::volumes_detached(context, cluster),
             volumes::volume_duplicated(context, cluster),
             volumes::volume_untagged(context, cluster),
+            volumes::volume_unexplained(context, cluster),
             restores::between_volumes(context, cluster),
             snapshots::snapshot_missing(context, cluster),
             snapshots::retention_wrong(context, cluster),

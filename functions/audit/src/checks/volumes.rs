@@ -5,6 +5,7 @@ use etcd_backup_core::cluster::{Volume, VolumeState, WrongTags, create_tags, del
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::shell::ShellCommand;
+use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::Itertools;
 
 use super::snapshots::with_effect;
@@ -50,6 +51,28 @@ pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
         )
     });
     findings.collect()
+}
+
+/// A control-plane node has a volume of no member, and etcd has no quorum without it. So it is either down or untagged.
+pub fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let ClusterState::Unknown(Uncertainty::Untagged(id)) = cluster.health.state() else {
+        return None;
+    };
+    // volume_tag_wrong reports one that still has its etcd tag.
+    if cluster.is_restoring() || context.account.etcd_volumes().any(|volume| volume.id == *id) {
+        return None;
+    }
+    let message = format!(
+        "Too few volumes have the tags of main of {}, and a control-plane node uses {id}, whose tags name no member.",
+        cluster.name
+    );
+    let snapshots =
+        context.shell.aws("ec2 describe-snapshots").option("--filters", format!("Name=volume-id,Values={id}"));
+    let next_step = format!(
+        "If etcd runs on it, add its tags again before anybody replaces a node or runs kops. Its snapshots have them:\n{}",
+        snapshots.option("--query", "Snapshots[0].Tags")
+    );
+    Some(Finding::critical(Kind::VolumeTagWrong, message, next_step))
 }
 
 pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding> {

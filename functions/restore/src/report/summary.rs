@@ -227,6 +227,7 @@ fn planned_volumes(plan: &Plan, name: &EtcdClusterName) -> String {
     let kept = |name: &EtcdClusterName| plan.members_of(name).filter(|(_, member)| !member.old.is_empty()).count();
     let old = match kept(name) {
         same if !name.is_main() && same == kept(&MAIN.into()) => String::new(),
+        0 if matches!(plan.state, ClusterState::Unknown(_)) => ". No tags show an old one".to_owned(),
         0 => ". The old ones are gone".to_owned(),
         1 => ". 1 old one is kept, but no longer used".to_owned(),
         kept => format!(". {kept} old ones are kept, but no longer used"),
