@@ -186,8 +186,7 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
 
     in_order = ["GetItem", "DescribeAutoScalingGroups", "DescribeSnapshots", "DescribeVolumes", "DescribeInstances"]
     for operation in [*in_order, "DescribeInstanceAttribute", "PutItem"]:
-        # The first two reads are of records that a plan can do without.
-        with pytest.raises(FunctionError, match=refuse(operation, count=3 if operation == "GetItem" else 1)):
+        with pytest.raises(FunctionError, match=refuse(operation)):
             plan(aws, cluster)
     event = event_to_apply(plan(aws, cluster))
     with pytest.raises(FunctionError, match=refuse("PutItem")):
