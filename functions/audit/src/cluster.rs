@@ -16,6 +16,8 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::account::{AUDITED_AFTER_DELETION, Account, Listed};
 
+/// Each cluster is checked once a day, so an older check doesn't count.
+pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 /// In a new etcd cluster, etcd-manager hasn't written its files yet.
 const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 

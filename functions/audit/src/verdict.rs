@@ -8,15 +8,12 @@ use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Plan, Problem, Warning};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
 use crate::checks::locks;
-use crate::cluster::AuditedCluster;
+use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
-
-/// Each cluster is checked once a day, so an older check doesn't count.
-pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
