@@ -115,49 +115,78 @@ fn watch(first: u64, last: u64) -> Vec<Change> {
     seen
 }
 
-/// Requests about so few keys and leases that they meet each other. etcd refuses many of them.
-impl Random {
+/// Makes requests about so few keys and leases that they meet each other. etcd refuses many of them.
+struct Client {
+    random: Random,
+    /// The ids of the latest leases. They may have been revoked, but none will be granted again.
+    ///
+    /// etcd 3.4 stores a grant without noting its index. If it has just refused a put for lack of that lease and is
+    /// then killed, it applies the put when it starts again, and has other data than the other members. So etcd
+    /// chooses the ids, as it does for Kubernetes.
+    leases: [u64; 4],
+}
+
+impl Client {
+    /// Sends a random request, and returns its path if it has succeeded.
+    fn send(&mut self, member: usize, timeout: Duration) -> Option<&'static str> {
+        let (path, request) = self.request();
+        let response = send(member, path, &request, timeout).next()?;
+        if path == "lease/grant" {
+            self.leases.rotate_right(1);
+            self.leases[0] = number(&response["ID"]);
+        }
+        Some(path)
+    }
+
     fn request(&mut self) -> (&'static str, Value) {
-        match self.below(16) {
-            0 | 1 => ("lease/grant", json!({"ID": 1 + self.below(4), "TTL": 36000})),
-            2 => ("lease/revoke", json!({"ID": 1 + self.below(4)})),
+        match self.random.below(16) {
+            0 | 1 => ("lease/grant", json!({"TTL": 36000})),
+            2 => ("lease/revoke", json!({"ID": self.lease()})),
             3 => ("kv/deleterange", self.range()),
             4..10 => ("kv/txn", self.transaction(2)),
             _ => ("kv/put", self.put()),
         }
     }
 
+    fn lease(&mut self) -> String {
+        self.random.choose(&self.leases).to_string()
+    }
+
+    fn lease_or_none(&mut self) -> String {
+        self.leases.get(self.random.below(5)).unwrap_or(&0).to_string()
+    }
+
     fn range(&mut self) -> Value {
-        let first = self.below(40);
+        let first = self.random.below(40);
         let key = |number| BASE64_STANDARD.encode(format!("/{number:02}"));
-        let end = if self.below(2) == 0 { key(first + self.below(5)) } else { String::new() };
+        let end = if self.random.below(2) == 0 { key(first + self.random.below(5)) } else { String::new() };
         json!({"key": key(first), "range_end": end})
     }
 
     fn value(&mut self) -> String {
-        BASE64_STANDARD.encode(self.next().to_string().repeat(self.below(4)))
+        BASE64_STANDARD.encode(self.random.next().to_string().repeat(self.random.below(4)))
     }
 
     fn put(&mut self) -> Value {
         let key = self.range()["key"].take();
         let value = self.value();
-        match self.below(8) {
-            0 => json!({"key": key, "ignore_value": true, "lease": self.below(5)}),
+        match self.random.below(8) {
+            0 => json!({"key": key, "ignore_value": true, "lease": self.lease_or_none()}),
             1 => json!({"key": key, "value": value, "ignore_lease": true}),
-            2 | 3 => json!({"key": key, "value": value, "lease": 1 + self.below(4)}),
+            2 | 3 => json!({"key": key, "value": value, "lease": self.lease()}),
             _ => json!({"key": key, "value": value}),
         }
     }
 
     fn transaction(&mut self, depth: usize) -> Value {
-        let conditions: Vec<_> = (0..self.below(3)).map(|_| self.condition()).collect();
+        let conditions: Vec<_> = (0..self.random.below(3)).map(|_| self.condition()).collect();
         let [success, failure]: [Vec<_>; 2] =
-            [(); 2].map(|()| (0..self.below(4)).map(|_| self.operation(depth)).collect());
+            [(); 2].map(|()| (0..self.random.below(4)).map(|_| self.operation(depth)).collect());
         json!({"compare": conditions, "success": success, "failure": failure})
     }
 
     fn operation(&mut self, depth: usize) -> Value {
-        match self.below(6) {
+        match self.random.below(6) {
             0 | 1 if depth > 0 => json!({"request_txn": self.transaction(depth - 1)}),
             2 => json!({"request_delete_range": self.range()}),
             3 => json!({"request_range": self.range()}),
@@ -166,16 +195,16 @@ impl Random {
     }
 
     fn condition(&mut self) -> Value {
-        let revision = self.below(2) * self.below(1000);
-        let (target, field, value) = match self.below(5) {
-            0 => ("VERSION", "version", json!(self.below(4))),
+        let revision = self.random.below(2) * self.random.below(1000);
+        let (target, field, value) = match self.random.below(5) {
+            0 => ("VERSION", "version", json!(self.random.below(4))),
             1 => ("CREATE", "create_revision", json!(revision)),
             2 => ("MOD", "mod_revision", json!(revision)),
-            3 => ("LEASE", "lease", json!(self.below(5))),
+            3 => ("LEASE", "lease", json!(self.lease_or_none())),
             _ => ("VALUE", "value", json!(self.value())),
         };
         let mut condition = self.range();
-        condition["result"] = json!(self.choose(&["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]));
+        condition["result"] = json!(self.random.choose(&["EQUAL", "GREATER", "LESS", "NOT_EQUAL"]));
         condition["target"] = json!(target);
         condition[field] = value;
         condition
@@ -183,18 +212,28 @@ impl Random {
 }
 
 /// Sends random requests for as long as somebody has `is_wanted`. Returns the kinds that have succeeded.
-fn keep_busy(member: usize, is_wanted: &Weak<()>) -> BTreeSet<&'static str> {
-    let mut random = Random(member as u64);
+fn keep_busy(member: usize, leases: [u64; 4], is_wanted: &Weak<()>) -> BTreeSet<&'static str> {
+    let mut client = Client { random: Random(member as u64), leases };
     let mut succeeded = BTreeSet::new();
     while is_wanted.strong_count() > 0 {
-        let (path, request) = random.request();
-        if send(member, path, &request, Duration::from_millis(300)).next().is_some() {
+        if let Some(path) = client.send(member, Duration::from_millis(300)) {
             succeeded.insert(path);
         } else {
             thread::sleep(Duration::from_millis(5));
         }
     }
     succeeded
+}
+
+/// Grants a lease while it has a key, and again when it is revoked. No member may be started afterwards.
+fn reuse_lease_id(member: usize) {
+    let grant = ("lease/grant", json!({"ID": 5, "TTL": 36000}));
+    let put = ("kv/put", json!({"key": BASE64_STANDARD.encode("/leased"), "lease": 5}));
+    let revoke = ("lease/revoke", json!({"ID": 5}));
+    settle(member);
+    for (path, request) in [&grant, &put, &grant, &revoke, &put, &grant, &put] {
+        send(member, path, request, PATIENCE).next();
+    }
 }
 
 #[test]
@@ -209,10 +248,10 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     let start = |member: usize| Some(Running::start(member, &data[member]));
     let mut running = MEMBERS.map(start);
 
-    let mut random = Random(3);
+    let mut client = Client { random: Random(3), leases: [1, 2, 3, 4] };
     settle(0);
-    for (path, request) in (0..100).map(|_| random.request()) {
-        send(0, path, &request, PATIENCE).next();
+    for _ in 0..100 {
+        client.send(0, PATIENCE);
     }
     let first = MEMBERS.map(settle)[0];
     running[0] = None;
@@ -223,7 +262,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     let is_wanted = Arc::new(());
     let clients = MEMBERS.map(|member| {
         let is_wanted = Arc::downgrade(&is_wanted);
-        thread::spawn(move || keep_busy(member, &is_wanted))
+        thread::spawn(move || keep_busy(member, client.leases, &is_wanted))
     });
     let wait_for_changes = |member| {
         let revision = || number(&status(member)["header"]["revision"]);
@@ -247,6 +286,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     drop(is_wanted);
     let succeeded = clients.into_iter().flat_map(|client| client.join().unwrap());
     assert_eq!(succeeded.collect::<BTreeSet<_>>().len(), 5);
+    reuse_lease_id(0);
 
     let last = MEMBERS.map(settle)[0];
     let seen = watch(first, last);
