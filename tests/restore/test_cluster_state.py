@@ -11,7 +11,17 @@ from harness.cases import cases
 from harness.command import CTRL_C
 from harness.invariants import UNUSED, assert_runs_on, event_to_apply, volumes_of
 from harness.lambda_runtime import FunctionError
-from harness.restore_helpers import ask, calls_of, changes, plan, running_members, small_cluster, status_of
+from harness.restore_helpers import (
+    ask,
+    begin,
+    calls_of,
+    changes,
+    plan,
+    restore_as_offered,
+    running_members,
+    small_cluster,
+    status_of,
+)
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
@@ -61,6 +71,14 @@ def test_the_status_after_ctrl_c_begins_with_the_pause_the_state_and_how_to_resu
         assert "is paused" in paused and "down" in paused and status["cluster_state"] == "between_volumes"
         assert f"--id {status['restore_id']} --yes" in resume and "--force" not in status["text"]
     assert resume in local_answer(aws, "cancel")["errorMessage"]
+
+
+def test_a_restore_that_the_schedule_has_left_offers_one_command_that_resumes_it(aws, cluster):
+    begin(aws, cluster).kill()
+    aws.advance(minutes=20)
+    text = status_of(aws, cluster)["text"]
+    assert "is paused" in text and "The schedule should have resumed it" in text and text.count("--yes") == 1
+    assert restore_as_offered(aws, text)["stage"] == "done"
 
 
 def test_a_cluster_that_came_back_after_the_command_was_killed_runs_on_the_new_volumes(aws, cluster):

@@ -149,11 +149,7 @@ impl Report<'_> {
         status.summary += &format!("\n\nNow: {}", progress.what);
         status.warnings.extend(progress::delay(restore, self.shell, self.has_schedule, self.now));
         if self.is_paused(record, restore) {
-            status.warnings.push(format!(
-                "Nobody has worked on it for a while, or its record can't be saved. This resumes it, or says why it \
-                 can't:\n{}",
-                next_steps::apply(&restore.plan, self.shell)
-            ));
+            status.warnings.push("The schedule should have resumed it by now. Resume it yourself.".to_owned());
         } else if self.has_schedule {
             status.summary += "\nIt continues by itself, whether or not you resume it.";
         }
