@@ -17,7 +17,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use self::logs::Logs;
-pub use self::step::{Change, Difference, TimelineStep};
+pub use self::step::{Difference, StoredChange, TimelineStep};
 use crate::catalog::{Catalog, is_from_before};
 use crate::open::OpenBackup;
 use crate::replay::Replay;

@@ -25,7 +25,7 @@ pub enum TimelineStep<'a> {
 
 /// A change of one object. If a key gets another object, that is two changes: a deletion and a creation.
 #[derive(Debug)]
-pub struct Change<'a> {
+pub struct StoredChange<'a> {
     /// It must not be logged.
     pub key: &'a [u8],
     /// The object before and after. `None` if it doesn't exist.
@@ -35,7 +35,7 @@ pub struct Change<'a> {
     pub revision: Option<u64>,
 }
 
-impl Change<'_> {
+impl StoredChange<'_> {
     /// The stored values before and after.
     pub fn values(&self) -> [Option<&[u8]>; 2] {
         self.versions.each_ref().map(|version| Some(version.as_ref()?.stored.as_slice()))
@@ -60,7 +60,7 @@ impl TimelineStep<'_> {
     pub fn for_each_change(
         &self,
         is_wanted: &dyn Fn(&Key) -> bool,
-        mut visit: impl FnMut(Change) -> Result<(), ReadError>,
+        mut visit: impl FnMut(StoredChange) -> Result<(), ReadError>,
     ) -> Result<(), ReadError> {
         match *self {
             Self::Log { replay: Replay { history, clock, .. }, since, until } => {
@@ -77,13 +77,13 @@ impl TimelineStep<'_> {
                     let versions = [old.transpose()?, new.transpose()?];
                     let (when, revision) = (When { at, until: None }, Some(change.revision));
                     for versions in split(is_replaced(&versions), versions) {
-                        visit(Change { key: &change.key, versions, when, revision })?;
+                        visit(StoredChange { key: &change.key, versions, when, revision })?;
                     }
                 }
             }
             Self::Compared(databases, when) => {
                 for difference in Difference::between(databases, is_wanted)? {
-                    visit(Change {
+                    visit(StoredChange {
                         key: &difference.key,
                         versions: difference.read(databases)?,
                         when,
