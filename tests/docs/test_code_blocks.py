@@ -125,7 +125,8 @@ def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
     aws.boto("ec2").lock_snapshot(SnapshotId=snapshot, LockMode="governance", LockDuration=7)
     script = "".join(blocks(page)[1:])
     script = script.replace("policy-0123456789abcdef0", policy).replace("snap-0123456789abcdef0", snapshot)
-    assert run_with_real_cli(script, aws.environment_of("person")).split()[:2] == [policy, snapshot]
+    printed = run_with_real_cli(script, aws.environment_of("person"))
+    assert re.findall(r"^(?:policy|snap)-\w+", printed, re.MULTILINE) == [policy, snapshot, snapshot]
     assert not aws.policies and not aws.boto("iam").list_roles()["Roles"]
     aws.boto("ec2").delete_snapshot(SnapshotId=snapshot)
 

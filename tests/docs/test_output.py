@@ -178,8 +178,12 @@ def test_restore_by_hand(aws):
     require("aws")
     cluster = aws.cluster(etcd_clusters=("main",))
     snapshots, old, nodes = cluster.back_up(), cluster.volumes, cluster.control_plane_nodes
+    store = cluster.write_control_files("my-kops-state")
+    aws.boto("s3").delete_object(**cluster.file_in(store, "backups/etcd/main/control/etcd-cluster-created"))
     with Page(aws, "docs/runbooks/restore-by-hand.md") as page:
-        prepare, *_, create, untag, terminate, wait, function, give_tags, _, _ = blocks(page.path)
+        prepare, list_files, write_file, *_, create, untag, terminate, wait, function, give_tags, _, _ = blocks(
+            page.path
+        )
 
         def paste(block, values=None):
             for example, value in (values or {}).items():
@@ -187,6 +191,8 @@ def test_restore_by_hand(aws):
                 assert count, block
             return run_with_real_cli(prepare + block, aws.environment_of("person"))
 
+        assert "etcd-cluster-created" not in paste(list_files)
+        assert "etcd-cluster-created" in paste(write_file + list_files)
         for name, ids in {"snapshots": snapshots.values(), "volumes": old.values(), "nodes": nodes}.items():
             printed = page.show(name, paste(page.command_before(name)).replace("\t", "  "))
             assert re.findall(r"\b(?:snap|vol|i)-\w+", printed) == [*ids]
