@@ -122,8 +122,9 @@ def test_it_asks_for_the_name_and_stops_if_anything_changes_meanwhile(aws, clust
 
 def test_it_goes_on_after_a_refusal_and_finishes_after_a_crash(aws, cluster):
     orphans = roll(aws, cluster) + roll(aws, cluster)
-    command = start(aws, "--yes")
-    when_first(aws, "DeleteSnapshot", command.kill)
+    with aws.server.lock:
+        command = start(aws, "--yes")
+        when_first(aws, "DeleteSnapshot", command.kill)
     assert command.result().returncode == -9
 
     aws.fail("ec2", "DeleteSnapshot", nth=2, code="InvalidSnapshot.InUse", status=400, message="An image uses it.")

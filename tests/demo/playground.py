@@ -142,10 +142,11 @@ class CommandInShell(Process):
         self._process = client
         passed_on = {name: client.variables.get(name) for name in (*OF_THE_TERMINAL, "KOPS_STATE_STORE", "AWS_REGION")}
         variables = {**passed_on, "HOME": str(aws.home), "AWS_EC2_METADATA_DISABLED": "true"}
-        # As in reality, the address of a Region that doesn't exist isn't found.
+        # As in reality, the address of a Region that doesn't exist isn't found. This name is too long for DNS, so
+        # no server is asked. The emulated clock would run out while it waits for one.
         named = re.search(r" --region[ =](\S+)", " ".join(client.line))
         if (named[1] if named else passed_on["AWS_REGION"]) not in (None, "", *REGIONS):
-            variables["AWS_ENDPOINT_URL"] = "http://aws.invalid"
+            variables["AWS_ENDPOINT_URL"] = f"http://{'a' * 64}.invalid"
         self._start([str(binary(self.name)), *client.line[1:]], variables, None, None, None)
 
     def _spawn(self, line: list[Any], environment: dict[str, str], **_streams: Any) -> Client:

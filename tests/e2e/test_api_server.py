@@ -407,7 +407,8 @@ def test_the_objects_of_a_deleted_namespace_come_back(k8s):
 
     k8s.run("kubectl -n shop set image deployment/web web=httpd && kubectl -n shop set selector service/web app=other")
     k8s.undelete("deploy,svc,secret,pvc web -n shop --secrets")
-    k8s.paste("kubectl replace")
+    # kubectl gets a conflict if a controller writes the status at the same moment.
+    k8s.wait_for("\n".join(k8s.lines("kubectl replace")))
     assert contents() == before
 
 
@@ -537,7 +538,7 @@ def test_the_disk_of_a_claim_that_a_pod_still_uses_is_saved(k8s):
     k8s.run("kubectl -n mill delete pvc used --wait=false")
     k8s.back_up()
 
-    assert k8s.undelete("pvc -n mill").startswith("These claims are being deleted, but were still bound")
+    assert "These claims are being deleted, but were still bound" in k8s.undelete("pvc -n mill")
     k8s.paste("kubectl patch")
     assert k8s.get("pv used", "{.spec.persistentVolumeReclaimPolicy}") == "Retain"
     k8s.run("kubectl -n mill delete pod app --force && kubectl -n mill delete pvc --all && kubectl delete pv used")

@@ -3,7 +3,6 @@ Debian package etcd-server.
 """
 
 import base64
-import json
 import socket
 import subprocess
 import threading
@@ -96,8 +95,11 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path):
         assert int(members[1].watch(revision)["compact_revision"]) > revision
 
         members[2].put("/registry/new", "x")
-        hashes = {json.dumps(member.call("maintenance/hash", {})["hash"]) for member in members if member.entries()}
-        assert len(hashes) == 1
+        # The hash includes the cluster's version, which etcd may raise between two of these calls.
+        rounds = (
+            {member.call("maintenance/hash", {})["hash"] for member in members if member.entries()} for _ in range(3)
+        )
+        assert any(len(hashes) == 1 for hashes in rounds)
     finally:
         for member in members:
             member.stop()

@@ -78,12 +78,13 @@ class Cluster:
 
     def lose_volumes(self, *members: str) -> None:
         """Deletes the volumes of these members, even if they are attached. Without members, deletes all volumes."""
-        for member in members or self.members:
-            for id in self.findable()[member]:
-                if attachment := self._aws.ec2.volumes[id].attachment:
-                    self._aws.ec2.detach_volume(id, attachment.instance_id, attachment.device)
-                self._aws.ec2.delete_volume(id)
-                self._aws.ec2.tags.pop(id, None)
+        with self._aws.server.lock:
+            for member in members or self.members:
+                for id in self.findable()[member]:
+                    if attachment := self._aws.ec2.volumes[id].attachment:
+                        self._aws.ec2.detach_volume(id, attachment.instance_id, attachment.device)
+                    self._aws.ec2.delete_volume(id)
+                    self._aws.ec2.tags.pop(id, None)
 
     def back_up(self, **tags: str) -> dict[str, str]:
         """Takes a snapshot of each volume like DLM: seconds apart, with the volume's tags.

@@ -137,7 +137,7 @@ class Scenario:
         """etcd-manager replaces etcd by an empty one, and Kubernetes is installed anew."""
         if all(len(ids) == 1 for ids in self.cluster.findable().values()):
             self.log.append("etcd is empty")
-            names = [member.partition("/")[2] for member in self.members if member.startswith("main/")]
+            names = [member.partition("/")[2] for member in sorted(self.members) if member.startswith("main/")]
             put_on(self.aws, self.cluster, {f"main/{name}": replaced_image("main", names, name) for name in names})
             self.next_day()
 
@@ -151,7 +151,7 @@ class Scenario:
         if how == "update" or not volumes:
             self.cluster.update_by_kops()
         elif how == "tag":
-            id = self.random.choice(sorted(self.tags.keys() & volumes) or volumes)
+            id = self.random.choice([id for id in self.tags if id in volumes] or volumes)
             self.aws.ec2.tags[id].update(self.tags.get(id, {}))
         else:
             id = self.random.choice(volumes)

@@ -389,8 +389,8 @@ def test_a_stopped_restore_need_not_lose_the_changes_since_its_backup(aws):
     old = cluster.volumes
     with aws.schedule():
         running = begin(aws, cluster)
-        aws.wait(until=lambda: "DeleteTags" in operations(aws))
-        denied = aws.fail("ec2", "TerminateInstances", count=999, code="UnauthorizedOperation", status=403)
+        denied = aws.fail("ec2", "TerminateInstances", count=0, code="UnauthorizedOperation", status=403)
+        when_first(aws, "DeleteTags", lambda: setattr(denied, "count", 999))
         running.result()
         aws.advance(hours=1)
     status = status_of(aws, cluster)

@@ -6,6 +6,7 @@ use etcd_data::database::Database;
 use flate2::read::GzDecoder;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
+use proptest::test_runner::RngSeed;
 use serde_json::json;
 
 use super::*;
@@ -250,6 +251,9 @@ fn yaml_quotes_what_kubectl_would_read_as_something_else() {
 }
 
 proptest! {
+    // Each run has the same cases. To try others, set PROPTEST_RNG_SEED or PROPTEST_CASES.
+    #![proptest_config(ProptestConfig { cases: 2000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
     fn yaml_is_read_back_unchanged(text in "[a :#\n\r\t\u{1b}\u{85}\u{2028}\u{feff}'\"\\\\|>?-]{0,12}") {
         let value = json!({"a": [text, {&text: text}]});
@@ -257,10 +261,6 @@ proptest! {
         prop_assert!(!written.contains(['\u{1b}', '\r', '\u{85}', '\u{2028}']), "{written:?}");
         prop_assert_eq!(serde_saphyr::from_str::<Value>(&written).unwrap(), value);
     }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
     fn damaged_values_cause_no_panic(
