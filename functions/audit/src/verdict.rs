@@ -25,7 +25,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    const INCONCLUSIVE: Self = Self::Unknown("the latest check has failed");
+    const INCONCLUSIVE: Self = Self::Unknown("the latest check could not finish");
 
     pub fn is_restorable(self) -> Option<bool> {
         match self {

@@ -118,17 +118,16 @@ fn watch(first: u64, last: u64) -> Vec<Change> {
 /// Makes requests about so few keys and leases that they meet each other. etcd refuses many of them.
 struct Client {
     random: Random,
-    /// The ids of the latest leases. They may have been revoked, but none will be granted again.
+    /// The ids of the latest leases. Each may be revoked or unknown, but is never granted later.
     ///
-    /// etcd 3.4 stores a grant without noting its index. If it has just refused a put for lack of that lease and is
-    /// then killed, it applies the put when it starts again, and has other data than the other members. So etcd
-    /// chooses the ids, as it does for Kubernetes.
+    /// If it were, a killed etcd 3.4 could apply a put that it had refused for lack of that lease, because it stores a
+    /// grant without noting its index. So etcd chooses the ids, as it does for Kubernetes.
     leases: [u64; 4],
 }
 
 impl Client {
     /// Sends a random request, and returns its path if it has succeeded.
-    fn send(&mut self, member: usize, timeout: Duration) -> Option<&'static str> {
+    fn send_random(&mut self, member: usize, timeout: Duration) -> Option<&'static str> {
         let (path, request) = self.request();
         let response = send(member, path, &request, timeout).next()?;
         if path == "lease/grant" {
@@ -153,7 +152,7 @@ impl Client {
     }
 
     fn lease_or_none(&mut self) -> String {
-        self.leases.get(self.random.below(5)).unwrap_or(&0).to_string()
+        if self.random.below(5) == 0 { "0".to_owned() } else { self.lease() }
     }
 
     fn range(&mut self) -> Value {
@@ -216,7 +215,7 @@ fn keep_busy(member: usize, leases: [u64; 4], is_wanted: &Weak<()>) -> BTreeSet<
     let mut client = Client { random: Random(member as u64), leases };
     let mut succeeded = BTreeSet::new();
     while is_wanted.strong_count() > 0 {
-        if let Some(path) = client.send(member, Duration::from_millis(300)) {
+        if let Some(path) = client.send_random(member, Duration::from_millis(300)) {
             succeeded.insert(path);
         } else {
             thread::sleep(Duration::from_millis(5));
@@ -251,7 +250,7 @@ fn three_members_whose_leaders_are_killed_have_the_changes_that_a_watch_sees() {
     let mut client = Client { random: Random(3), leases: [1, 2, 3, 4] };
     settle(0);
     for _ in 0..100 {
-        client.send(0, PATIENCE);
+        client.send_random(0, PATIENCE);
     }
     let first = MEMBERS.map(settle)[0];
     running[0] = None;
