@@ -180,7 +180,8 @@ def test_a_refused_connection_is_one_sentence(variables):
         r"Error: lambda:InvokeFunction failed: There is no connection to AWS: Connection refused \(os error \d+\)\."
     )
     # On a busy machine, a line of progress comes first.
-    assert re.search(f"{sentence} More: etcd-backup explain AwsError$", " ".join(error.split()))
+    error = re.sub(r"^Listing the backups.*\n", "", error)
+    assert re.fullmatch(f"{sentence} More: etcd-backup explain AwsError", " ".join(error.split()))
 
 
 def test_behind_a_proxy_that_opens_tls_the_error_names_a_variable_that_helps(variables, tmp_path):

@@ -538,7 +538,8 @@ def test_the_disk_of_a_claim_that_a_pod_still_uses_is_saved(k8s):
     k8s.run("kubectl -n mill delete pvc used --wait=false")
     k8s.back_up()
 
-    assert "These claims are being deleted, but were still bound" in k8s.undelete("pvc -n mill")
+    # On a busy machine, lines of progress come first.
+    assert re.match(r"(Reading .*\n)*These claims are being deleted, but were still bound", k8s.undelete("pvc -n mill"))
     k8s.paste("kubectl patch")
     assert k8s.get("pv used", "{.spec.persistentVolumeReclaimPolicy}") == "Retain"
     k8s.run("kubectl -n mill delete pod app --force && kubectl -n mill delete pvc --all && kubectl delete pv used")
