@@ -95,9 +95,14 @@ def test_only_an_unreadable_unfinished_restore_is_an_error_and_only_for_its_clus
     aws.cluster(OTHER, control_plane_nodes=1).back_up()
     stopped_at(aws, cluster, "creating_volumes")
     record = stored(aws, NAME)
+    store(aws, NAME, record | {"format": record["format"] + 1})
+    error = refusal(plan, aws, cluster)
+    assert error.type == "RecordUnreadable" and "newer version" in error.message
+
     del record["entries"][-1]["volumes"]
     store(aws, NAME, record)
-    assert "aws dynamodb delete-item" in refusal(ask, aws, cluster, "status").message
+    error = refusal(ask, aws, cluster, "status")
+    assert error.type == "RecordUnreadable" and "aws dynamodb delete-item" in error.message
 
     aws.invoke("restore", SCHEDULED_EVENT)
     audit = aws.invoke("audit", {})

@@ -78,7 +78,7 @@ async fn attempt(
 ) -> Result<(Plan, Option<OpenBackup>), Problem> {
     let Context { aws, settings, .. } = context;
     // No restore can begin beside an unfinished one whose record can't be read.
-    context.records.restores(&event.cluster).await?;
+    let restores = context.records.restores(&event.cluster).await?;
     let mut catalog = Catalog::new(aws, settings, &event.cluster).await?;
     if let Some(error) = catalog.state_store.outage()
         && Timestamp::now() < began_at + STATE_STORE_AWAITED
@@ -93,6 +93,12 @@ async fn attempt(
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
     let (source, mut warnings, backup) = read_source(aws, &mut catalog, event).await?;
+    if let (Some(last), Some(opened)) = (restores.done().next_back(), &backup)
+        && event.wants_newest()
+        && last.has_discarded(&opened.backup)
+    {
+        warnings.insert(0, Warning::Discarded(Box::new(last.plan.event.clone())));
+    }
     let dlm_policies = dlm::all_policies(aws).await;
     warnings.extend(dlm_policies.as_ref().err().cloned().map(Warning::DlmUnread));
 
@@ -145,10 +151,7 @@ async fn read_source(
         drift: drift(aws, &event.cluster, &opened.contents, opened.metadata.data_at).await?,
     };
     let source = DataSource::Backup(opened.backup.clone(), Box::new(data));
-    let undone =
-        catalog.last_restore.as_ref().filter(|last| event.wants_newest() && last.has_discarded(&opened.backup));
-    let undone = undone.map(|last| Warning::Discarded(Box::new(last.plan.event.clone())));
-    Ok((source, undone.into_iter().chain(warnings.into_iter().map(Warning::Backup)).collect(), Some(opened)))
+    Ok((source, warnings.into_iter().map(Warning::Backup).collect(), Some(opened)))
 }
 
 /// The version of etcd that control-plane nodes start now. The chosen backup may be from before an upgrade.

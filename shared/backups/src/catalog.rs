@@ -13,7 +13,6 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, MAIN, MemberKey, SnapshotId};
-use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_kubernetes::key::is_restored;
@@ -54,8 +53,6 @@ pub struct Catalog<'a> {
     remembered: BTreeSet<BackupId>,
     /// The snapshots that restores have taken of the old volumes of `main`. They have the log up to their restore.
     pub(crate) rollbacks: Vec<Backup>,
-    /// The latest restore that is done, if it is on record.
-    pub last_restore: Option<Restore>,
     /// Whether `main` still has a volume.
     pub has_volumes: bool,
     /// All volumes of the cluster.
@@ -75,11 +72,11 @@ impl<'a> Catalog<'a> {
     /// control-plane nodes.
     pub async fn new(aws: &'a Aws, settings: &'a Settings, cluster: &ClusterName) -> Result<Self, BackupError> {
         let records = Records::new(aws, settings);
-        let (volumes, snapshots, known, record, state_store) = tokio::join!(
+        let (volumes, snapshots, known, recorded, state_store) = tokio::join!(
             control_plane::volumes(aws, cluster),
             ec2::cluster_snapshots(aws, cluster),
             records.verifications(cluster),
-            records.restores(cluster),
+            records.restore_times(cluster),
             state_store::read(aws, settings, cluster),
         );
         let volumes = volumes?;
@@ -88,8 +85,7 @@ impl<'a> Catalog<'a> {
         let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
         // The record only adds the restores that had no old volumes, so a choice doesn't depend on it.
         let mut restores = times_of_restores(&snapshots);
-        let mut done = record.iter().flat_map(|record| &record.entries).filter(|restore| restore.stage == Stage::Done);
-        restores.extend(done.clone().map(|restore| restore.started_at));
+        restores.extend(recorded.unwrap_or_default());
         let mut backups = Backups { known, volumes_restored_at: etcd.restored_at(), restores, all: Vec::new() };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
         if snapshots.is_empty() && backups.all.is_empty() {
@@ -110,7 +106,6 @@ impl<'a> Catalog<'a> {
             unusable_keys: BTreeMap::new(),
             remembered: backups.known.keys().cloned().collect(),
             rollbacks: snapshots.iter().filter(|one| is_rollback_of_main(one)).map(Backup::of_snapshot).collect(),
-            last_restore: done.next_back().cloned(),
             has_volumes,
             volumes,
             backups,

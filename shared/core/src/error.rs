@@ -53,6 +53,8 @@ pub enum ErrorKind {
     RestoreInProgress,
     /// There is no record of that restore.
     RestoreNotFound,
+    /// The record of a restore that may be unfinished is damaged, or from another version.
+    RecordUnreadable,
     /// EC2 could not create a volume.
     VolumeFailed,
     /// The disk for temporary files has no room for a backup, or for the database that a restore writes.

@@ -355,6 +355,11 @@ impl Record<Restore> {
         self.latest().filter(|latest| latest.is_unfinished())
     }
 
+    /// The restores that are done, the oldest first.
+    pub fn done(&self) -> impl DoubleEndedIterator<Item = &Restore> {
+        self.entries.iter().filter(|restore| restore.stage == Stage::Done)
+    }
+
     /// Adds a restore, which replaces an unfinished one.
     pub fn begin(&mut self, restore: Restore, now: Timestamp) {
         if let Some(unfinished) = self.entries.last_mut().filter(|last| last.is_unfinished()) {

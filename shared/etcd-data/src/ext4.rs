@@ -5,6 +5,9 @@
 //!
 //! It supports the formats that `mkfs.ext4` has created by default since 2012. All others are
 //! [`ReadError::Unsupported`]. Checksums are verified if the filesystem has them.
+//!
+//! No crate can do this for us. ext4-view comes closest, but it doesn't replay a journal that wraps around its end or
+//! has escaped blocks, and the snapshot of a running etcd can have both.
 
 mod directory;
 mod extents;

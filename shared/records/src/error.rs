@@ -23,6 +23,11 @@ pub enum RecordsError {
          new plan then takes over its volumes:\n{delete}"
     )]
     UnreadableRestore { cluster: ClusterName, delete: ShellCommand, source: serde_json::Error },
+    #[error(
+        "A newer version of etcd-backup has recorded a restore of {0}, which may be unfinished. Use that version to \
+         finish or cancel it."
+    )]
+    OtherFormat(ClusterName),
 }
 
 impl From<RecordsError> for Error {
@@ -30,7 +35,9 @@ impl From<RecordsError> for Error {
         match error {
             RecordsError::Aws(error) => error.into(),
             RecordsError::File { .. } => Self::new(ErrorKind::FileError, error.to_string()),
-            RecordsError::UnreadableRestore { .. } => Self::new(ErrorKind::AwsError, error.to_string()),
+            RecordsError::UnreadableRestore { .. } | RecordsError::OtherFormat(_) => {
+                Self::new(ErrorKind::RecordUnreadable, error.to_string())
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 //! somebody has read. The last one has an attribute for each backup, so that invocations can write to it at the same time.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
+//! Each record names its format, and one in another format is never read, even if its fields would fit.
 
 mod error;
 mod file;
@@ -18,6 +19,7 @@ use etcd_backup_core::backup::Verification;
 use etcd_backup_core::ids::{BackupId, ClusterName};
 use etcd_backup_core::restore::{Check, DailyRun, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
+use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -25,6 +27,10 @@ use uuid::Uuid;
 
 pub use self::error::RecordsError;
 
+/// The format of the records that this version reads and writes.
+///
+/// Raise it if an earlier version would misread them, and convert the earlier formats in [`readable`].
+const FORMAT: u64 = 1;
 /// The attribute with the record as JSON.
 const RECORD: &str = "record";
 // The ends of the keys. That of the restores is only the cluster's name, which has no slash.
@@ -66,6 +72,12 @@ impl<'a> Records<'a> {
         self.read(cluster.as_str()).await
     }
 
+    /// When each restore of a cluster began that is done.
+    pub async fn restore_times(self, cluster: &ClusterName) -> Result<Vec<Timestamp>, RecordsError> {
+        let restores = self.restores(cluster).await?;
+        Ok(restores.done().map(|restore| restore.started_at).collect())
+    }
+
     /// The latest plans that people have asked for.
     pub async fn plans(self, cluster: &ClusterName) -> Result<Record<Plan>, RecordsError> {
         self.read(&format!("{cluster}{PLANS}")).await
@@ -88,14 +100,14 @@ impl<'a> Records<'a> {
     /// Also if it has an unfinished restore that can't be read.
     pub async fn read<T: DeserializeOwned>(self, key: &str) -> Result<Record<T>, RecordsError> {
         let item = self.get(key).await?.unwrap_or_default();
-        parse(key, &item).map_err(|source| self.unreadable(key, source))
+        parse(key, &item).map_err(|why| self.unreadable(key, why))
     }
 
     /// Writes a record with a new version. Returns `false` if somebody else has written it since it was read.
     pub async fn save<T: Serialize>(self, record: &mut Record<T>) -> Result<bool, RecordsError> {
         let expected = &record.version;
         let version = Uuid::new_v4().to_string();
-        let json = json!({"leased_until": record.leased_until, "entries": record.entries}).to_string();
+        let json = with_format(json!({"leased_until": record.leased_until, "entries": record.entries}));
         let item = [(KEY, record.key.clone()), (VERSION, version.clone()), (RECORD, json)];
         let item = Item::from(item.map(|(name, value)| (name.to_owned(), value)));
         let is_saved = match self.place {
@@ -189,7 +201,7 @@ impl<'a> Records<'a> {
         forgotten: &[BackupId],
     ) -> Result<(), RecordsError> {
         let key = format!("{cluster}{BACKUPS}");
-        let set = found.map(|(id, verification)| (id.to_string(), json!(verification).to_string()));
+        let set = found.map(|(id, verification)| (id.to_string(), with_format(json!(verification))));
         let removed = Vec::from_iter(forgotten.iter().map(BackupId::to_string));
         match self.place {
             None => Ok(()),
@@ -210,7 +222,11 @@ impl<'a> Records<'a> {
         }
     }
 
-    fn unreadable(self, key: &str, source: serde_json::Error) -> RecordsError {
+    fn unreadable(self, key: &str, why: Unreadable) -> RecordsError {
+        let source = match why {
+            Unreadable::OtherFormat => return RecordsError::OtherFormat(key.into()),
+            Unreadable::Invalid(source) => source,
+        };
         match self.place {
             Some(RecordsPlace::File(path)) => RecordsError::File { path: path.clone(), source: source.into() },
             Some(RecordsPlace::Table(table)) => {
@@ -223,16 +239,34 @@ impl<'a> Records<'a> {
     }
 }
 
+enum Unreadable {
+    OtherFormat,
+    Invalid(serde_json::Error),
+}
+
+fn with_format(mut stored: Value) -> String {
+    stored["format"] = FORMAT.into();
+    stored.to_string()
+}
+
+/// The first records didn't name their format, which was 1.
+fn has_our_format(stored: &Value) -> bool {
+    stored.get("format").map_or(Some(1), Value::as_u64) == Some(FORMAT)
+}
+
 /// Like [`readable`], but fails if that would drop what may be an unfinished restore.
-fn parse<T: DeserializeOwned>(key: &str, item: &Item) -> serde_json::Result<Record<T>> {
+fn parse<T: DeserializeOwned>(key: &str, item: &Item) -> Result<Record<T>, Unreadable> {
     let has_restores = !key.contains('/');
     if has_restores && let Some(json) = item.get(RECORD) {
-        let stored: Value = serde_json::from_str(json)?;
+        let stored: Value = serde_json::from_str(json).map_err(Unreadable::Invalid)?;
         // Only the latest one can be unfinished.
-        if let Some(latest) = stored["entries"].as_array().and_then(|entries| entries.last())
-            && Stage::deserialize(&latest["stage"]).is_ok_and(Stage::is_unfinished)
-        {
-            T::deserialize(latest)?;
+        let latest = stored["entries"].as_array().and_then(|entries| entries.last()).unwrap_or(&Value::Null);
+        let stage = Stage::deserialize(&latest["stage"]).ok();
+        if !has_our_format(&stored) && stage.is_none_or(Stage::is_unfinished) {
+            return Err(Unreadable::OtherFormat);
+        }
+        if stage.is_some_and(Stage::is_unfinished) {
+            T::deserialize(latest).map_err(Unreadable::Invalid)?;
         }
     }
     Ok(readable(key, item))
@@ -241,7 +275,7 @@ fn parse<T: DeserializeOwned>(key: &str, item: &Item) -> serde_json::Result<Reco
 /// The record in an item, with those of its entries that can be read.
 fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
     let stored: Value = item.get(RECORD).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
-    let entries = stored["entries"].as_array().into_iter().flatten();
+    let entries = stored["entries"].as_array().filter(|_| has_our_format(&stored)).into_iter().flatten();
     Record {
         key: key.to_owned(),
         version: item.get(VERSION).cloned().unwrap_or_default(),
@@ -251,6 +285,10 @@ fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
 }
 
 fn verifications(item: &Item) -> BTreeMap<BackupId, Verification> {
-    let verification = |(id, json): (&String, &String)| Some((id.parse().ok()?, serde_json::from_str(json).ok()?));
+    let verification = |(id, json): (&String, &String)| {
+        let mut stored: Value = serde_json::from_str(json).ok().filter(has_our_format)?;
+        stored.as_object_mut()?.remove("format");
+        Some((id.parse().ok()?, serde_json::from_value(stored).ok()?))
+    };
     item.iter().filter_map(verification).collect()
 }

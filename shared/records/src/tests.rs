@@ -1,5 +1,7 @@
 //! `tests/fixtures/` has a stored record of each kind. If this version can't read one, users lose it in an upgrade.
 
+mod names;
+
 use super::*;
 
 const RESTORES: &str = include_str!("../tests/fixtures/restores.json");
@@ -8,17 +10,71 @@ fn item(record: &str) -> Item {
     Item::from([(RECORD.to_owned(), record.to_owned())])
 }
 
-fn count<T: DeserializeOwned>(record: &str) -> usize {
-    readable::<T>("k8s", &item(record)).entries.len()
+/// Whether nothing of a stored value is lost or changed. There may be new fields.
+fn is_kept(stored: &Value, now: &Value) -> bool {
+    match stored {
+        Value::Object(fields) => fields.iter().all(|(name, field)| is_kept(field, &now[name])),
+        Value::Array(items) => items.iter().enumerate().all(|(index, item)| is_kept(item, &now[index])),
+        value => value == now,
+    }
+}
+
+#[track_caller]
+fn assert_readable<T: Serialize + DeserializeOwned>(record: &str) {
+    let stored: Value = serde_json::from_str(record).unwrap();
+    let read = json!(readable::<T>("k8s", &item(record)).entries);
+    assert!(is_kept(&stored["entries"], &read), "{read:#}");
 }
 
 #[test]
 fn stored_records_can_still_be_read() {
-    assert_eq!(count::<Restore>(RESTORES), 1);
-    assert_eq!(count::<Restore>(include_str!("../tests/fixtures/drill.json")), 1);
-    assert_eq!(count::<Plan>(include_str!("../tests/fixtures/plan.json")), 1);
-    assert_eq!(count::<Check>(include_str!("../tests/fixtures/check.json")), 1);
-    assert_eq!(count::<DailyRun>(include_str!("../tests/fixtures/daily.json")), 1);
+    assert_readable::<Restore>(RESTORES);
+    assert_readable::<Restore>(include_str!("../tests/fixtures/stopped.json"));
+    assert_readable::<Restore>(include_str!("../tests/fixtures/drill.json"));
+    assert_readable::<Plan>(include_str!("../tests/fixtures/plan.json"));
+    assert_readable::<Check>(include_str!("../tests/fixtures/check.json"));
+    assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily.json"));
+}
+
+/// No set of examples has every variant, so `names.txt` lists all names that a record can have.
+#[test]
+fn no_stored_field_or_variant_is_renamed() {
+    let names = names::of::<(Restore, Check, DailyRun, Verification)>();
+    let stored = Vec::from_iter(include_str!("../tests/fixtures/names.txt").lines());
+    let gone = Vec::from_iter(stored.iter().filter(|line| !names.iter().any(|name| name == *line)));
+    let new = Vec::from_iter(names.iter().filter(|name| !stored.contains(&name.as_str())));
+    assert!(
+        gone.is_empty() && new.is_empty(),
+        "Stored records must stay readable: keep an old name with #[serde(rename)], and give a new field a default. \
+         Then update names.txt, which has {gone:#?} instead of {new:#?}"
+    );
+}
+
+#[test]
+fn a_later_format_is_never_read_and_only_stops_a_restore_that_may_be_unfinished() {
+    for (key, stage, expected) in [
+        ("k8s", "done", Some(0)),
+        ("k8s", "starting_etcd", None),
+        ("k8s", "unknown", None),
+        ("k8s/drill", "starting_etcd", Some(0)),
+    ] {
+        let mut stored: Value = serde_json::from_str(RESTORES).unwrap();
+        stored["format"] = json!(FORMAT + 1);
+        stored["entries"][0]["stage"] = json!(stage);
+        let record = parse::<Restore>(key, &item(&stored.to_string()));
+        assert_eq!(record.ok().map(|record| record.entries.len()), expected, "{key} {stage}");
+    }
+}
+
+#[test]
+fn a_verification_is_read_unless_it_has_a_later_format() {
+    for (stored, expected) in [
+        (json!({"damaged": "why"}), 1),
+        (json!({"damaged": "why", "format": FORMAT}), 1),
+        (json!({"damaged": "why", "format": FORMAT + 1}), 0),
+    ] {
+        assert_eq!(verifications(&Item::from([("snap-1".to_owned(), stored.to_string())])).len(), expected, "{stored}");
+    }
 }
 
 #[test]
