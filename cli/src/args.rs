@@ -37,6 +37,9 @@ pub struct Options {
     /// The format of the result. Only get has the format name
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "text")]
     pub output: Format,
+    /// Log each step and the calls to AWS to stderr
+    #[arg(short, long, global = true)]
+    pub verbose: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use etcd_backup_aws::function::{Caller, Invocation};
 use etcd_backup_aws::lambda::{self, Outcome};
-use etcd_backup_aws::{Aws, profile, sts};
+use etcd_backup_aws::{Aws, log, profile, sts};
 use etcd_backup_core::error::{Cause, ErrorKind};
 use etcd_backup_core::format::more;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
@@ -19,6 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
+use tracing::Instrument;
 
 use crate::args::{Options, RestoreArgs};
 use crate::error::{BAD_CREDENTIALS, Failure, SIGN_IN};
@@ -165,7 +166,9 @@ impl<'a> Client<'a> {
     /// Invokes the stack's function. `None` if it doesn't exist.
     pub async fn invoke(&self, function: Function, event: &Value) -> Result<Option<Value>, Failure> {
         let caller = Caller { profile: self.options.profile.clone(), state_store: self.options.state.clone() };
-        let outcome = lambda::invoke(&self.aws, function.name(), &caller.add_to(event.clone())).await;
+        let span = log::about_event(event);
+        span.in_scope(|| tracing::info!(action = event["action"].as_str(), "invoking {}", function.name()));
+        let outcome = lambda::invoke(&self.aws, function.name(), &caller.add_to(event.clone())).instrument(span).await;
         let has_stack = matches!(outcome, Ok(Outcome::Response(_) | Outcome::Error(_)));
         if has_stack && self.options.is_state_named && !self.is_local() {
             self.ui.warning(
@@ -214,6 +217,8 @@ impl<'a> Client<'a> {
                 format!("No stack {place}, so this runs here.")
             });
         }
+        let span = log::about_event(&event);
+        span.in_scope(|| tracing::info!(action = event["action"].as_str(), "running {} here", function.name()));
         let aws = self.aws.clone();
         let settings = settings.clone();
         let now = Timestamp::now();
@@ -226,9 +231,9 @@ impl<'a> Client<'a> {
             shell: self.shell(),
         };
         Ok(match function {
-            Function::Restore => json!(restore::handle(aws, settings, invocation).await?),
-            Function::Converge => json!(converge::handle(aws, settings, invocation).await?),
-            Function::Audit => json!(audit::handle(aws, settings, invocation).await?),
+            Function::Restore => json!(restore::handle(aws, settings, invocation).instrument(span).await?),
+            Function::Converge => json!(converge::handle(aws, settings, invocation).instrument(span).await?),
+            Function::Audit => json!(audit::handle(aws, settings, invocation).instrument(span).await?),
         })
     }
 

@@ -18,6 +18,7 @@ use std::process::exit;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser};
+use etcd_backup_aws::log;
 
 use crate::args::{Format, kops_config};
 use crate::commands::Cli;
@@ -33,13 +34,16 @@ async fn main() {
         }
         // This is the help or the version.
         note_write(error.print());
-        end(Exit::Success, &Ui::new(Format::Text))
+        end(Exit::Success, &Ui::new(Format::Text, false))
     });
     let source = Cli::command().get_matches().value_source("state");
     cli.options.is_state_named = source == Some(ValueSource::CommandLine);
     cli.options.is_state_needed = cli.command.needs_state_store();
     cli.options.state.take_if(|url| url.is_empty());
-    let ui = Ui::new(cli.options.output);
+    if cli.options.verbose {
+        log::to_stderr();
+    }
+    let ui = Ui::new(cli.options.output, cli.options.verbose);
     if cli.options.state.is_none() {
         match kops_config::state_store() {
             Ok(url) => cli.options.state = url,

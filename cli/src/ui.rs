@@ -39,12 +39,13 @@ pub struct Ui {
 }
 
 impl Ui {
-    pub fn new(format: Format) -> Self {
+    /// With a log on standard error, no line moves.
+    pub fn new(format: Format, has_log: bool) -> Self {
         let is_plain = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
             || env::var("TERM").is_ok_and(|term| term == "dumb");
         Self {
             format,
-            has_moving_lines: io::stderr().is_terminal() && !is_plain,
+            has_moving_lines: io::stderr().is_terminal() && !is_plain && !has_log,
             line: RefCell::default(),
             warnings: RefCell::default(),
         }

@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use etcd_backup_aws::Aws;
+use etcd_backup_core::format::sanitize;
 use etcd_backup_core::restore::{Progress, Stage, Status};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use jiff::Timestamp;
@@ -56,6 +57,7 @@ impl Ui {
     }
 
     async fn showing<T>(&self, what: &str, amount: impl Fn() -> String, work: impl Future<Output = T>) -> T {
+        tracing::info!("{}", sanitize(what));
         let mut work = pin!(work);
         loop {
             if let Ok(done) = timeout(SECOND, &mut work).await {

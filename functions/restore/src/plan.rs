@@ -64,6 +64,10 @@ pub async fn check(context: Context<'_>, event: &Event) -> Result<(Check, Option
         Err(problem) if problem.kind() == ErrorKind::ClusterNotFound => return Err(problem),
         Err(problem) => (Err(problem), None),
     };
+    match &outcome {
+        Ok(plan) => tracing::info!(restore = %plan.id, backup = %plan.backup.id, "plan made"),
+        Err(problem) => tracing::info!(error = ?problem.kind(), "plan refused"),
+    }
     let check = Check { event, began_at, outcome };
     if check.event.options().is_empty() {
         context.with_retry(|| context.records.set_check(&check)).await?;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_aws::{control_plane, ec2};
+use etcd_backup_aws::{control_plane, ec2, log};
 use etcd_backup_backups::KEPT_BYTES_MAX;
 use etcd_backup_core::cluster::tags::{ETCD, owner};
 use etcd_backup_core::cluster::{Cluster, Volume};
@@ -15,9 +15,11 @@ use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{Action, DailyRun, Event, Problem, Record, Restore};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
+use futures::FutureExt;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use crate::{Context, apply, locks, plan};
 
@@ -30,16 +32,16 @@ const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 pub async fn run(context: Context<'_>) -> Result<(), Error> {
     let all = context.records.all().await?;
     let now = Timestamp::now();
-    let work = |record: &Record<Restore>| record.needs_work(now).then(|| apply::work(context, record.clone(), None));
+    let work = |record: &Record<Restore>| record.needs_work(now).then(|| resume(context, record.clone()));
     let workers = Vec::from_iter(all.values().filter_map(|records| work(&records.restores)));
     if !workers.is_empty() {
-        join_all(workers).await.into_iter().for_each(log_failure);
+        join_all(workers).await;
         return Ok(());
     }
     let drill = all.values().find_map(|records| work(&records.drills));
     let mut is_first_work = drill.is_none();
     if let Some(worker) = drill {
-        log_failure(worker.await);
+        worker.await;
     }
     // One after the other, because each backup takes room on the disk.
     let nothing = Remembered::default();
@@ -49,11 +51,17 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         let is_off = Cluster::find(cluster, volumes, []).is_off();
         let with_drill = !is_off && is_drill_due(remembered, context.settings, now);
         if has_time && is_run_due(remembered, volumes, with_drill, context.settings, now) {
-            log_failure(daily_run(context, cluster, remembered, with_drill).await);
+            let run = daily_run(context, cluster, remembered, with_drill);
+            run.map(log_failure).instrument(log::about(Some(cluster), None)).await;
             is_first_work = false;
         }
     }
     Ok(())
+}
+
+async fn resume(context: Context<'_>, record: Record<Restore>) {
+    let span = log::about(Some(&record.cluster()), record.latest().map(Restore::id));
+    apply::work(context, record, None).map(log_failure).instrument(span).await;
 }
 
 fn log_failure(result: Result<(), Problem>) {

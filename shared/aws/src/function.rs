@@ -7,12 +7,14 @@ use etcd_backup_core::error::{Error, ErrorKind, read_event};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::S3Prefix;
+use futures::TryFutureExt;
 use jiff::Timestamp;
 use lambda_runtime::{Diagnostic, LambdaEvent, service_fn};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tracing::Instrument;
 
-use crate::Aws;
+use crate::{Aws, log};
 
 /// An event, and where and when it is handled.
 #[derive(Clone, Debug)]
@@ -102,17 +104,20 @@ where
     Response: Serialize,
     Fut: Future<Output = Result<Response, Error>>,
 {
-    lambda_runtime::tracing::init_default_subscriber();
+    log::to_cloudwatch();
     let settings = Settings::read(&|name| std::env::var(name).ok());
     let aws = Aws::load(None, None).await;
     let (handle, aws, settings) = (&handle, &aws, &settings);
-    lambda_runtime::run(service_fn(|event: LambdaEvent<Value>| async move {
-        let settings = settings.clone().map_err(Failure)?;
-        let invocation = Invocation::new(event, &settings).map_err(Failure)?;
+    let respond = |event: LambdaEvent<Value>| async move {
+        let settings = settings.clone()?;
+        let invocation = Invocation::new(event, &settings)?;
         let aws = Aws { profile: invocation.shell.profile.clone(), ..aws.clone() };
-        let response = handle(aws, settings, invocation);
         // The future of a whole function is too large for the stack.
-        Box::pin(response).await.map_err(Failure)
+        Box::pin(handle(aws, settings, invocation)).await
+    };
+    lambda_runtime::run(service_fn(|event: LambdaEvent<Value>| {
+        let span = log::about_event(&event.payload);
+        respond(event).map_err(Failure::logged).instrument(span)
     }))
     .await
 }
@@ -120,14 +125,20 @@ where
 /// The error of an invocation. `lambda_runtime` logs its `Debug` form, and returns the [`Diagnostic`] to the caller.
 struct Failure(Error);
 
+impl Failure {
+    /// Logs the message, because the line of `lambda_runtime` doesn't name the cluster.
+    fn logged(error: Error) -> Self {
+        // That message may quote the event, and the event may name a Secret.
+        if error.kind != ErrorKind::InvalidEvent {
+            tracing::error!("{}: {error}", error.name());
+        }
+        Self(error)
+    }
+}
+
 impl fmt::Debug for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
-        let error = &self.0;
-        match error.kind {
-            // The message may quote the event, and the event may name a Secret.
-            ErrorKind::InvalidEvent => formatter.write_str(error.name()),
-            _ => write!(formatter, "{}: {error}", error.name()),
-        }
+        formatter.write_str(self.0.name())
     }
 }
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::Aws;
 use crate::error::{aws_error, incomplete, none_if};
+use crate::log::LogCalls;
 
 const INVOKE: &str = "lambda:InvokeFunction";
 const TOO_MANY_REQUESTS: u16 = 429;
@@ -33,6 +34,7 @@ pub enum Outcome {
 pub async fn invoke(aws: &Aws, function: &str, event: &Value) -> Result<Outcome, AwsError> {
     let timeouts = TimeoutConfig::builder().connect_timeout(CONNECTED_WITHIN);
     let config = aws_sdk_lambda::config::Builder::from(aws.config())
+        .interceptor(LogCalls)
         .retry_config(RetryConfig::disabled())
         .timeout_config(timeouts.operation_attempt_timeout(ANSWERED_WITHIN).build());
     let payload = Blob::new(event.to_string());

@@ -16,6 +16,7 @@ pub mod iam;
 pub mod kms;
 pub mod lambda;
 pub mod locks;
+pub mod log;
 pub mod profile;
 pub mod s3;
 pub mod sns;
@@ -170,7 +171,10 @@ macro_rules! clients {
 
         impl Aws {
             $(fn $service(&self) -> &$sdk::Client {
-                self.clients.$service.get_or_init(|| $sdk::Client::new(self.config()))
+                self.clients.$service.get_or_init(|| {
+                    let config = $sdk::config::Builder::from(self.config()).interceptor(log::LogCalls);
+                    $sdk::Client::from_conf(config.build())
+                })
             })+
         }
     };

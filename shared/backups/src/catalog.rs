@@ -268,7 +268,8 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Aws(error)) if error.is_transient => return Err(error.into()),
             Err(OpenError::Aws(error)) => Verification::Unreadable(error.into_reason()),
         };
-        tracing::info!(backup = %backup.id, is_good = matches!(verification, Verification::Good(_)), "backup read");
+        let is_good = matches!(verification, Verification::Good(_));
+        tracing::info!(cluster = %self.cluster, backup = %backup.id, is_good, "backup read");
         self.backups.known.insert(backup.id.clone(), verification);
         self.remember(&backup.id).await;
         Ok(())
@@ -317,7 +318,7 @@ impl<'a> Catalog<'a> {
         let found = kept.get(read).map(|verification| (read, *verification));
         self.remembered.extend(found.map(|(id, _)| id.clone()));
         if let Err(error) = self.records.remember(&self.cluster, found, &forgotten).await {
-            tracing::warn!(%error, "a verification isn't remembered, so its backup will be read again");
+            tracing::warn!(cluster = %self.cluster, %error, "a backup isn't remembered, so it will be read again");
         }
     }
 

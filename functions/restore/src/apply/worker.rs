@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use etcd_backup_aws::log;
 use etcd_backup_aws::sns::{self, Alert};
 use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{OpenBackup, state_store};
@@ -12,6 +13,7 @@ use etcd_backup_core::restore::{Action, Leftovers, Problem, Reason, Record, Rest
 use etcd_backup_core::shell::Shell;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
+use tracing::Instrument;
 
 use super::{act, step, write};
 use crate::apply::IdleEnd;
@@ -45,8 +47,9 @@ pub async fn work(
     let Some(restore) = record.entries.pop() else {
         return Ok(());
     };
+    let span = log::about(None, Some(restore.id()));
     let worker = Worker { context, restore, rest_of_record: record, backup };
-    worker.run().await
+    worker.run().instrument(span).await
 }
 
 struct Worker<'a> {
@@ -149,7 +152,7 @@ impl Worker<'_> {
 
         let is_repeated = restore.step.as_ref() == Some(&step);
         if !is_repeated {
-            tracing::info!(restore = %restore.id(), ?step, "next step");
+            tracing::info!(?step, "next step");
             self.restore.begin_step(&step, Timestamp::now());
             self.save().await?;
         }
