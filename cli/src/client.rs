@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use etcd_backup_aws::function::{Caller, Invocation};
 use etcd_backup_aws::lambda::{self, Outcome};
 use etcd_backup_aws::{Aws, log, profile, sts};
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::{Cause, ErrorKind};
-use etcd_backup_core::format::more;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::S3Prefix;
 use jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -61,6 +62,8 @@ pub struct Client<'a> {
     pub watched: RefCell<Option<Event>>,
     /// What to say after Ctrl-C while no restore is watched.
     pub if_interrupted: Cell<&'static str>,
+    /// See [`Shell::will_apply`].
+    pub will_apply: Cell<bool>,
 }
 
 /// What the functions get from Lambda and from the stack.
@@ -78,6 +81,7 @@ impl<'a> Client<'a> {
             local: OnceCell::new(),
             watched: RefCell::default(),
             if_interrupted: Cell::default(),
+            will_apply: Cell::default(),
         }
     }
 
@@ -90,7 +94,7 @@ impl<'a> Client<'a> {
             return Err(Failure::new(ErrorKind::InvalidSetting, message));
         }
         sts::check_credentials(&self.aws).await.map_err(|reason| {
-            let message = format!("There are no usable AWS credentials: {reason}\n{SIGN_IN}");
+            let message = advice!("There are no usable AWS credentials: {reason}").then(SIGN_IN);
             Failure::new(ErrorKind::AwsError, message)
         })
     }
@@ -108,7 +112,12 @@ impl<'a> Client<'a> {
 
     /// Makes commands that run here even if there is a stack.
     pub fn local_shell(&self) -> Shell {
-        Shell { state: self.options.state.clone(), is_local: self.options.local, ..self.aws.shell() }
+        Shell {
+            state: self.options.state.clone(),
+            is_local: self.options.local,
+            will_apply: self.will_apply.get(),
+            ..self.aws.shell()
+        }
     }
 
     /// Shows what is being done, and how much data it has moved to or from AWS.
@@ -165,7 +174,11 @@ impl<'a> Client<'a> {
 
     /// Invokes the stack's function. `None` if it doesn't exist.
     pub async fn invoke(&self, function: Function, event: &Value) -> Result<Option<Value>, Failure> {
-        let caller = Caller { profile: self.options.profile.clone(), state_store: self.options.state.clone() };
+        let caller = Caller {
+            profile: self.options.profile.clone(),
+            state_store: self.options.state.clone(),
+            will_apply: self.will_apply.get(),
+        };
         let span = log::about_event(event);
         span.in_scope(|| tracing::info!(action = event["action"].as_str(), "invoking {}", function.name()));
         let outcome = lambda::invoke(&self.aws, function.name(), &caller.add_to(event.clone())).instrument(span).await;
@@ -178,29 +191,17 @@ impl<'a> Client<'a> {
         match outcome {
             Ok(Outcome::NoSuchFunction) => Ok(None),
             Ok(Outcome::Response(response)) => Ok(Some(response)),
-            Ok(Outcome::Error(error)) => {
-                let message = format!("{} has failed: {error}", function.name());
-                let other = Failure::new(ErrorKind::AwsError, message);
-                let mut failure = serde_json::from_value(error).unwrap_or(other);
-                if failure.kind.is_empty() {
-                    failure.kind = NO_RESPONSE.to_owned();
-                }
-                if failure.kind == "Function.ResponseSizeTooLarge" {
-                    failure.message +=
-                        &format!("\n{} has run, but Lambda can't return its response. {ADD_LOCAL}", function.name());
-                }
-                Err(failure)
-            }
+            Ok(Outcome::Error(error)) => Err(failure_of(function, &error)),
             Err(error) if BAD_CREDENTIALS.iter().any(|code| error.is(code)) => Err(error.into()),
             Err(error) => {
                 let is_offline = error.cause == Some(Cause::NoConnection);
-                let message =
-                    if is_offline { format!("{error}\n{}", more("AwsError")) } else { format!("{error}\n{ADD_LOCAL}") };
-                let mut failure = Failure::new(ErrorKind::AwsError, message);
-                if error.is_transient {
-                    failure.kind = NO_RESPONSE.to_owned();
-                }
-                Err(failure)
+                let message = advice!("{error}");
+                let message = if is_offline { message.topic("AwsError") } else { message.then(ADD_LOCAL) };
+                Err(if error.is_transient {
+                    Failure { kind: NO_RESPONSE.to_owned(), message: message.topic("errors") }
+                } else {
+                    Failure::new(ErrorKind::AwsError, message)
+                })
             }
         }
     }
@@ -259,6 +260,21 @@ impl<'a> Client<'a> {
         let settings = Settings { records: Some(RecordsPlace::File(file)), state_stores, ..Settings::read(&|_| None)? };
         Ok(Local { settings, identity })
     }
+}
+
+/// Reads the error of an invocation. A function sends a complete message, but Lambda's own have no advice.
+fn failure_of(function: Function, error: &Value) -> Failure {
+    let name = function.name();
+    let Ok(Failure { kind, mut message }) = Failure::deserialize(error) else {
+        return Failure::new(ErrorKind::AwsError, format!("{name} has failed: {error}"));
+    };
+    if let Ok(kind) = ErrorKind::deserialize(&json!(kind)) {
+        return Failure::verbatim(kind, message);
+    }
+    if kind == "Function.ResponseSizeTooLarge" {
+        message = message.then(format!("{name} has run, but Lambda can't return its response. {ADD_LOCAL}"));
+    }
+    Failure { kind: if kind.is_empty() { NO_RESPONSE.to_owned() } else { kind }, message: message.topic("errors") }
 }
 
 /// Only work that is done here needs the state store, so only that fails if it isn't in S3.

@@ -1,7 +1,7 @@
 //! How a command ends: why it has failed, and its exit code.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::{AwsError, Error, ErrorKind};
-use etcd_backup_core::format::more;
 use etcd_data::ReadError;
 use serde::{Deserialize, Serialize};
 
@@ -23,30 +23,31 @@ pub struct Failure {
     #[serde(rename = "errorType", default)]
     pub kind: String,
     #[serde(rename = "errorMessage")]
-    pub message: String,
+    pub message: Advice,
 }
 
 impl Failure {
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, message: impl Into<Advice>) -> Self {
+        Error::new(kind, message).into()
+    }
+
+    /// A failure whose message gets no further topic, for example because a function has finished it.
+    pub fn verbatim(kind: ErrorKind, message: impl Into<Advice>) -> Self {
         Self { kind: <&str>::from(kind).to_owned(), message: message.into() }
+    }
+
+    /// Puts words before the message.
+    pub fn after(self, words: impl Into<Advice>) -> Self {
+        Self { message: words.into().and(self.message), ..self }
+    }
+
+    /// Adds a further step.
+    pub fn then(self, step: impl Into<Advice>) -> Self {
+        Self { message: self.message.then(step), ..self }
     }
 
     pub fn is(&self, kind: ErrorKind) -> bool {
         self.kind == <&str>::from(kind)
-    }
-
-    /// Lets the message end with one topic: its own, or else that of its kind.
-    pub fn with_topic(self) -> Self {
-        let prefix = more("");
-        let (topics, mut lines): (Vec<_>, Vec<_>) = self.message.lines().partition(|line| line.starts_with(&prefix));
-        let of_kind = match serde_json::from_value(self.kind.as_str().into()) {
-            // Its page is about the fields of events, which nobody has written here.
-            Ok(ErrorKind::InvalidEvent) => None,
-            Ok(_) => Some(more(&self.kind)),
-            Err(_) => Some(more("errors")),
-        };
-        lines.extend(topics.last().copied().or(of_kind.as_deref()));
-        Self { message: lines.join("\n"), ..self }
     }
 
     /// Whether the invocation has ended early or its response is lost, so that the same event may succeed.
@@ -57,11 +58,12 @@ impl Failure {
 
 impl From<Error> for Failure {
     /// Such an error arises in this process, so the credentials are the person's own.
-    fn from(Error { kind, message, aws_code }: Error) -> Self {
-        if aws_code.is_some_and(|code| BAD_CREDENTIALS.contains(&code.as_str())) {
-            return Self::new(kind, format!("Your AWS credentials have expired or aren't valid: {message}\n{SIGN_IN}"));
+    fn from(error: Error) -> Self {
+        let failure = Self::verbatim(error.kind, error.advice());
+        if error.aws_code.is_some_and(|code| BAD_CREDENTIALS.contains(&code.as_str())) {
+            return failure.after("Your AWS credentials have expired or aren't valid:").then(SIGN_IN);
         }
-        Self::new(kind, message)
+        failure
     }
 }
 

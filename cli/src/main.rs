@@ -52,7 +52,7 @@ async fn main() {
     }
     let result = cli.command.run(&cli.options, &ui).await;
     let code = result.unwrap_or_else(|failure| {
-        ui.error(&failure.with_topic());
+        ui.error(&failure);
         Exit::Failed
     });
     end(code, &ui);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcd_backup_backups::{Catalog, OpenBackup, file, run_blocking, select};
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup;
 use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupWarning, NoReplay, Request, Selector};
 use etcd_backup_core::error::ErrorKind;
@@ -96,15 +97,8 @@ impl Offers {
     }
 
     fn failure(&self, error: &BackupError, request: &Request) -> Failure {
-        let mut failure = Failure::from(error.error(request));
-        if error.is_unreadable() {
-            failure.message += &self.try_again(request.shell);
-        }
-        failure
-    }
-
-    fn try_again(&self, shell: &Shell) -> String {
-        format!("\nWhen that is solved, try again:\n{}", shell.with_place(self.again.clone()))
+        let again = advice!("When that is solved, try again:").command(request.shell.with_place(self.again.clone()));
+        Failure::from(error.error(request)).then(error.is_unreadable().then_some(again))
     }
 }
 
@@ -143,8 +137,7 @@ impl<'a> Reader<'a> {
         let path = path.to_owned();
         let work = run_blocking(move || open_database(&path).map(Arc::new));
         let opened = self.ui.during(&format!("Reading {name}"), None, work).await;
-        let database =
-            opened.map_err(|error| Failure { message: format!("{name} can't be read: {error}"), ..error.into() })?;
+        let database = opened.map_err(|error| Failure::from(error).after(format!("{name} can't be read:")))?;
         Ok(State { database, backup: None, metadata: None, name })
     }
 
@@ -157,13 +150,12 @@ impl<'a> Reader<'a> {
             let catalog = Catalog::new(&client.aws, client.settings().await?, name).await;
             catalog.map_err(|error| offers.failure(&error, &offers.request(name, Selector::Latest, &client.shell())))
         };
-        let mut catalog = client.during("Listing the backups", work).await;
-        if let Err(failure) = &mut catalog
-            && Path::new(name.as_str()).is_file()
-        {
-            failure.message += &format!("\nIf you mean the file, write ./{name}");
+        match client.during("Listing the backups", work).await {
+            Err(failure) if Path::new(name.as_str()).is_file() => {
+                Err(failure.then(format!("If you mean the file, write ./{name}")))
+            }
+            catalog => catalog.map(|catalog| Cluster { client, catalog, offers }),
         }
-        catalog.map(|catalog| Cluster { client, catalog, offers })
     }
 
     /// Fails if a kind is unknown, and warns if labels can't be read.
@@ -223,7 +215,7 @@ impl Cluster<'_> {
         let request = self.offers.request(&self.catalog.cluster, selector, &shell);
         let choice = choice.map_err(|error| self.offers.failure(&error, &request))?;
         for warning in &choice.warnings {
-            ui.warning(&warning.text(&request));
+            ui.warning(&warning.text(&request).to_string());
         }
         if let Some(failure) = &self.catalog.state_store.failure {
             ui.warning(&format!("kops's own backups can't be read: {failure}"));
@@ -244,6 +236,6 @@ impl Cluster<'_> {
     }
 
     pub fn explain(&self, why: &NoReplay) -> String {
-        why.text(&self.catalog.cluster, &self.client.shell())
+        why.text(&self.catalog.cluster, &self.client.shell()).to_string()
     }
 }

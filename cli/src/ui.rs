@@ -79,7 +79,7 @@ impl Ui {
     pub fn interrupted(&self, text: &str) {
         self.note(format!("\nInterrupted. {text}").trim_end());
         if self.format == Format::Json {
-            self.result(&Failure { kind: "Interrupted".to_owned(), message: text.to_owned() }, "");
+            self.result(&Failure { kind: "Interrupted".to_owned(), message: text.into() }, "");
         }
     }
 

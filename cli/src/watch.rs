@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use etcd_backup_core::format::{NO_KOPS, more};
+use etcd_backup_core::advice::advice;
+use etcd_backup_core::format::NO_KOPS;
 use etcd_backup_core::restore::{Action, Event, Stage, Status};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
@@ -82,7 +83,7 @@ pub async fn until_over(first: &Status, client: &Client<'_>) -> Result<Status, F
             Ok(Ok(status)) => status,
             Ok(Err(failure)) if !std::mem::replace(&mut is_failing, true) => {
                 let text = "The status is unknown for now, and is asked for again";
-                client.ui.note(&format!("{text}: {}", failure.message));
+                client.ui.note(&format!("{text}: {}", failure.message.beginning()));
                 continue;
             }
             _ => continue,
@@ -111,7 +112,7 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
         event.command(&client.shell())
     };
     let [drill, status, restore] = [Action::Drill, Action::Status, Action::Restore].map(command);
-    let resume = format!("To resume it within two hours:\n{restore}\n{}", more("lost-cluster"));
+    let resume = advice!("To resume it within two hours:").command(restore).topic("lost-cluster");
     let text = match (watched.action, client.is_local()) {
         (Action::Drill, false) => "The drill continues in AWS, and deletes what it has created.".to_owned(),
         (Action::Drill, true) => {
@@ -138,7 +139,7 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
             Err(failure) => format!(
                 "It is unknown how far the restore is, and the cluster may be down: {}\nUntil it is done, {NO_KOPS}. \
                  {resume}",
-                failure.message
+                failure.message.beginning()
             ),
         },
     };

@@ -15,7 +15,7 @@ import pytest
 from harness.command import CTRL_C, QUESTION, without_control_codes
 from harness.crashes import without_ids
 from harness.invariants import assert_runs_on, invoke_offered, volumes_of
-from harness.lambda_runtime import ROOT
+from harness.lambda_runtime import ROOT, Invocation
 from harness.restore_helpers import ask, changes, resources, stopped_at, when_first, writes
 from harness.shell import blocks
 
@@ -226,6 +226,23 @@ def test_it_is_no_error_if_nobody_reads_the_output(aws, cluster):
 def test_a_terminal_gets_no_control_codes_with_no_color(aws, cluster):
     shown = run(aws, f"backup {NAME}", environment={"NO_COLOR": "1"}, terminal=True).stdout
     assert "Waiting until" in shown and "\x1b" not in shown
+
+
+def test_a_terminal_shows_each_finding_under_a_coloured_heading(aws, cluster):
+    shown = run(aws, "audit", 3, terminal=True).stdout
+    assert "\x1b[31mCRITICAL  policy_missing\x1b[0m\r\n  Nothing takes snapshots" in shown
+    assert "\r\n    etcd-backup converge" in shown and "\r\n  More: etcd-backup explain policy_missing" in shown
+
+
+@pytest.mark.parametrize(("function", "field"), [("audit", "worst"), ("converge", "outcome")])
+def test_a_response_without_its_verdict_is_an_error(aws, monkeypatch, function, field):
+    end = Invocation.end
+
+    def end_without_field(invocation, response, *error):
+        end(invocation, {name: value for name, value in response.items() if name != field}, *error)
+
+    monkeypatch.setattr(Invocation, "end", end_without_field)
+    assert f"missing field `{field}`" in run(aws, function, 1).stderr
 
 
 # Interruptions

@@ -30,7 +30,7 @@ PAGES = [page.stem for page in ROOT.glob("docs/**/*.md") if page.stem not in ("R
 FINDINGS = [snake_case(kind) for kind in variants("functions/audit/src/finding.rs", "Kind")]
 ERRORS = variants("shared/core/src/error.rs", "ErrorKind")
 IN_MESSAGES = re.findall(
-    r'(?:\bmore\("|etcd-backup explain )([a-z][\w-]+|[A-Z][a-z]\w+)', SOURCES + (ROOT / "template.yaml").read_text()
+    r'(?:\.topic\("|etcd-backup explain )([a-z][\w-]+|[A-Z][a-z]\w+)', SOURCES + (ROOT / "template.yaml").read_text()
 )
 
 

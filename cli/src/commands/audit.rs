@@ -2,11 +2,12 @@
 //!
 //! The function `audit` only reports checks, because it may not invoke `restore`. So this asks for them first.
 
+use audit::{Audit, Worst};
 use clap::Args;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, CheckStatus, ClusterList, Event};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::cluster_name;
 use crate::client::{Client, Function};
@@ -22,13 +23,13 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let failures = check(&arguments.cluster, client).await;
     let event = json!({"clusters": arguments.cluster, "alert": false});
-    let response: Value = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
-    client.ui.findings(&response, response["text"].as_str().unwrap_or_default());
+    let response: Audit = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
+    client.ui.audit(&response);
     for (what, failure) in &failures {
-        let why = failure.message.lines().next().unwrap_or_default();
+        let why = failure.message.beginning();
         client.ui.warning(&format!("{what} could not be checked now, so the audit shows the last stored check: {why}"));
     }
-    if response["worst"] == "critical" {
+    if response.worst == Worst::Critical {
         return Ok(Exit::NeedsAttention);
     }
     // A check that has begun and crashed says that something is wrong. One that may not be asked for says nothing.

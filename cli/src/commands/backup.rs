@@ -1,5 +1,6 @@
 //! `etcd-backup backup`
 
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::BackupId;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, TakenSnapshot};
@@ -36,10 +37,8 @@ async fn until_completed(taken: &BackupList<TakenSnapshot>, client: &Client<'_>)
                 Ok(listed) => match listed.backups.iter().find(|backup| backup.id == id) {
                     Some(backup) if !backup.pending => break,
                     None if Timestamp::now() > shown_by => {
-                        let message = format!(
-                            "EC2 could not complete the snapshot {id}. Try again:\n{}",
-                            client.shell().etcd_backup("backup", &taken.cluster)
-                        );
+                        let message = advice!("EC2 could not complete the snapshot {id}. Try again:")
+                            .command(client.shell().etcd_backup("backup", &taken.cluster));
                         return Err(Failure::new(ErrorKind::AwsError, message));
                     }
                     _ => {}

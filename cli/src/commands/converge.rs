@@ -1,10 +1,11 @@
 //! `etcd-backup converge`
 
 use clap::Args;
+use converge::{Outcome, Response};
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::more;
 use etcd_backup_core::shell::Shell;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::{Client, Function};
 use crate::error::{Exit, Failure};
@@ -23,10 +24,10 @@ pub async fn run(Arguments { yes }: Arguments, client: &Client<'_>) -> Result<Ex
     let event = json!({"action": if yes { "apply" } else { "plan" }});
     let converge = client.call(Function::Converge, event);
     let what = "Comparing DLM and IAM with the settings";
-    let response: Value = client.during(what, converge).await?;
-    let mut text = response["text"].as_str().unwrap_or_default().to_owned();
-    let has_drifted = response["outcome"] == "drifted";
-    if has_drifted && response["needs_decision"] != true {
+    let response: Response = client.during(what, converge).await?;
+    let mut text = response.text.clone();
+    let has_drifted = response.outcome == Outcome::Drifted;
+    if has_drifted && !response.needs_decision {
         let apply = client.shell().converge_and_apply();
         text += &format!("\n\nTo make these changes:\n{apply}");
     }
@@ -43,11 +44,11 @@ async fn refuse_if_stack_exists(client: &Client<'_>) -> Result<(), Failure> {
         Err(_) => "Lambda doesn't rule out that a stack manages the DLM policy",
     };
     let of_stack = Shell { is_local: false, state: None, ..client.shell() };
-    let message = format!(
-        "{reason}. With --local, its settings would be replaced by the defaults, and DLM could delete \
-         snapshots. Let the stack make the changes:\n{}\n{}",
-        of_stack.converge_and_apply(),
-        more("settings")
-    );
+    let message = advice!(
+        "{reason}. With --local, its settings would be replaced by the defaults, and DLM could delete snapshots. Let \
+         the stack make the changes:"
+    )
+    .command(of_stack.converge_and_apply())
+    .topic("settings");
     Err(Failure::new(ErrorKind::InvalidEvent, message))
 }

@@ -97,7 +97,7 @@ fn show_objects(
         (_, [one], [Asked { name: Some(_), .. }]) => ui.object(&read(one)?),
         _ => ui.list(found.iter().filter_map(|one| match read(one) {
             Err(failure) if failure.is(ErrorKind::ObjectUnreadable) => {
-                ui.warning(&failure.message);
+                ui.warning(&failure.message.beginning().to_string());
                 None
             }
             object => Some(object),

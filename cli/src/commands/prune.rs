@@ -11,11 +11,12 @@ use std::cell::Cell;
 use clap::Args;
 use etcd_backup_aws::{dlm, ec2, locks};
 use etcd_backup_backups::{Catalog, select};
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{Backup, BackupError, Selector};
 use etcd_backup_core::cluster::tags::{DLM_POLICY, WRITTEN_FOR, cluster_of};
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
-use etcd_backup_core::format::{count, more, short_list, utc};
+use etcd_backup_core::format::{count, short_list, utc};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, Event, Stage};
 use etcd_backup_core::shell::{Shell, ShellCommand};
@@ -102,7 +103,8 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     }
     let fresh = client.during("Looking at the cluster again", look(&arguments, client)).await?;
     if (&fresh.delete, &fresh.etcd_volumes) != (&plan.delete, &plan.etcd_volumes) {
-        let message = format!("Nothing was deleted, because the cluster has changed meanwhile. Try again:\n{again}");
+        let message =
+            advice!("Nothing was deleted, because the cluster has changed meanwhile. Try again:").command(again);
         return Err(Failure::new(ErrorKind::PlanOutdated, message));
     }
 
@@ -113,7 +115,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         text += &format!("\n\nNot deleted: {}\n{}", same.iter().map(|(id, _)| id).join(" "), same[0].1);
     }
     if !failed.is_empty() {
-        text += &format!("\n\nWhen that is solved, try again:\n{again}\n{}", more("costs"));
+        text += &format!("\n\n{}", advice!("When that is solved, try again:").command(again).topic("costs"));
     }
     ui.note("");
     ui.result(&plan.response(cluster, &deleted, &failed, &text), &text);
@@ -165,8 +167,7 @@ async fn look(arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failur
         match (decide(&request, &facts), &chosen) {
             (Decision::Read(backup), _) => drop(catalog.metadata(&backup).await.map_err(failure)?),
             (Decision::Refuse(Refusal::NoGoodBackup), Err(error)) => {
-                let Failure { kind, message } = failure(error.clone());
-                return Err(Failure { kind, message: format!("Nothing is deleted without a good backup. {message}") });
+                return Err(failure(error.clone()).after("Nothing is deleted without a good backup."));
             }
             (Decision::Refuse(refusal), _) => return Err(refused(refusal, &facts.state, arguments, client)),
             (Decision::Prune(items), _) => {
@@ -205,50 +206,46 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
             let there = Shell { region: region.to_string(), ..shell.clone() };
             (
                 ErrorKind::ClusterNotFound,
-                format!("it is in {region}. Try again there:\n{}", arguments.command(false, &there)),
+                advice!("it is in {region}. Try again there:").command(arguments.command(false, &there)),
             )
         }
         (Refusal::NotInUse, _) => (
             ErrorKind::InvalidEvent,
-            format!("its backups may be needed. {} To see what to do:\n{}", state.text(), shell.audit(Some(cluster))),
+            advice!("its backups may be needed. {} To see what to do:", state.text())
+                .command(shell.audit(Some(cluster))),
         ),
         (Refusal::Deleted, _) => (
             ErrorKind::InvalidEvent,
-            format!(
-                "only its last backups are left in {}. If you never want it back, add --deleted:\n{}",
-                shell.region,
-                arguments.command(true, shell)
-            ),
+            advice!("only its last backups are left in {}. If you never want it back, add --deleted:", shell.region)
+                .command(arguments.command(true, shell)),
         ),
         (Refusal::NotDeleted, _) => (
             ErrorKind::InvalidEvent,
-            format!(
+            advice!(
                 "--deleted is only for a cluster of which no etcd volume and no autoscaling group is left. {}",
                 state.text()
             ),
         ),
         (Refusal::RestoreUnfinished, _) => (
             ErrorKind::RestoreInProgress,
-            format!("a restore is unfinished. To see how far it is:\n{}", shell.etcd_backup("status", cluster)),
+            advice!("a restore is unfinished. To see how far it is:").command(shell.etcd_backup("status", cluster)),
         ),
         (Refusal::VolumeWaits(volume), _) => (
             ErrorKind::RestoreInProgress,
-            format!(
-                "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran:\n{}",
-                shell.etcd_backup("status", cluster)
-            ),
+            advice!("a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran:")
+                .command(shell.etcd_backup("status", cluster)),
         ),
-        (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".to_owned()),
+        (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".into()),
         (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,
-            format!(
-                "its newest good backup has the data of {}, and newer things would go. First take a backup:\n{}",
-                utc(at),
-                shell.etcd_backup("backup", cluster)
-            ),
+            advice!(
+                "its newest good backup has the data of {}, and newer things would go. First take a backup:",
+                utc(at)
+            )
+            .command(shell.etcd_backup("backup", cluster)),
         ),
     };
-    Failure::new(kind, format!("Nothing of {cluster} is deleted, because {why}\n{}", more("costs")))
+    Failure::new(kind, advice!("Nothing of {cluster} is deleted, because").and(why).topic("costs"))
 }
 
 /// Deletes one after the other, and goes on if AWS refuses. Returns what is gone, and what has stayed.

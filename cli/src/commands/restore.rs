@@ -54,6 +54,8 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         let time = with_age(at, Timestamp::now());
         ui.note(&format!("Looking for the state of {time}."));
     }
+    let only_shows = arguments.dry_run || !arguments.yes && !ui.can_ask();
+    client.will_apply.set(!only_shows);
     let offered = if let Some(id) = &arguments.id {
         named(&arguments.of.cluster, id, client).await?
     } else {
@@ -61,24 +63,26 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         let plan = plan_or_unfinished(&arguments, client);
         client.during(what, plan).await?
     };
+    // If the restore stops, its status must have the command that resumes it.
+    client.will_apply.set(false);
     let can_be_applied = offered.stage == Stage::Planned && offered.problem.is_none() || offered.stage.is_unfinished();
     if !can_be_applied {
         if let (Stage::Planned, Some(kind), Some(problem)) = (offered.stage, offered.problem_type, &offered.problem) {
-            return Err(Failure::new(kind, problem));
+            return Err(Failure::verbatim(kind, problem.clone()));
         }
         ui.status(&offered);
         return Ok(watch::exit_code(&offered));
     }
-    if arguments.dry_run || !arguments.yes && !ui.can_ask() {
+    if only_shows {
         ui.status(&offered);
         return Ok(Exit::Success);
     }
 
     if arguments.yes {
-        ui.preview(&without_command(&offered));
+        ui.preview(&offered);
         ui.note(if offered.stage == Stage::Planned { "" } else { "\nThis command resumes it now.\n" });
     } else {
-        ui.describe(&without_command(&offered));
+        ui.describe(&offered);
         let purpose = if offered.stage == Stage::Planned { "To restore" } else { "To resume this restore" };
         ui.confirm(purpose, &offered.cluster).await?;
     }
@@ -86,24 +90,6 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     ui.note("");
     ui.status(&status);
     Ok(watch::exit_code(&status))
-}
-
-/// A plan or a restore without the command that applies it, because this command is about to do that.
-fn without_command(status: &Status) -> Status {
-    let applies = format!("--id {} --yes", status.restore_id);
-    let without = |text: &String| {
-        let mut lines: Vec<String> = Vec::new();
-        for line in text.lines() {
-            if !line.contains(&applies) {
-                lines.push(line.to_owned());
-            } else if let Some(before) = lines.pop().filter(|before| !before.starts_with("To ")) {
-                lines.push(format!("{}.", before.trim_end_matches(':')));
-            }
-        }
-        lines.join("\n")
-    };
-    let next_steps = status.next_steps.iter().map(without).filter(|step| !step.is_empty()).collect();
-    Status { summary: without(&status.summary), next_steps, ..status.clone() }
 }
 
 /// The status of a plan or a restore.

@@ -24,7 +24,7 @@ pub async fn run(Arguments { restore, watch }: Arguments, client: &Client<'_>) -
     let mut status = match client.during("Asking for the status", response).await {
         Err(failure) if failure.is(ErrorKind::RestoreNotFound) && restore.id.is_none() => {
             let cluster = &restore.of.cluster;
-            let text = Problem::NeverRestored.error(&Event::new(Action::Status, cluster), &client.shell()).message;
+            let text = Problem::NeverRestored.error(&Event::new(Action::Status, cluster), &client.shell()).to_string();
             client
                 .ui
                 .result(&json!({"action": Action::Status, "cluster": cluster, "stage": null, "text": text}), &text);

@@ -2,10 +2,10 @@
 //!
 //! It prints the objects that were deleted in some time for `kubectl create`, or else those of one state.
 
-mod advice;
 mod deletions;
 mod not_found;
 mod objects;
+mod report;
 
 use std::io::{self, IsTerminal};
 
@@ -13,8 +13,8 @@ use clap::Args;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_kubernetes::selection::Survey;
 
-use self::advice::Advice;
 use self::objects::Objects;
+use self::report::Report;
 use crate::args::{Format, ObjectArgs, Source, wrong_usage};
 use crate::error::{Exit, Failure};
 use crate::reader::{Offers, Reader};
@@ -64,8 +64,8 @@ pub async fn run(Arguments { objects: arguments, span }: Arguments, reader: &Rea
 
     let found = &objects.select(selection, arguments.secrets)?;
     let (shell, cluster) = (reader.shell(), cluster.as_ref());
-    let advice = Advice { arguments: &arguments, selection, shell, cluster, objects: &objects, found };
-    if let Some(failure) = advice.failure() {
+    let report = Report { arguments: &arguments, selection, shell, cluster, objects: &objects, found };
+    if let Some(failure) = report.failure() {
         explain();
         return Err(failure);
     }
@@ -81,9 +81,9 @@ pub async fn run(Arguments { objects: arguments, span }: Arguments, reader: &Rea
             ui.object(&object?);
         }
     }
-    ui.note(&advice.headline());
+    ui.note(&report.headline());
     explain();
-    ui.note(&advice.text(io::stdout().is_terminal()));
-    advice.warnings().for_each(|text| ui.warning(&text));
+    ui.note(&report.text(io::stdout().is_terminal()));
+    report.warnings().for_each(|text| ui.warning(&text));
     Ok(Exit::Success)
 }

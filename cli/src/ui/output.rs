@@ -3,14 +3,14 @@
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 
+use audit::{Audit, Paragraph, Severity};
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::shell::is_command;
 use etcd_backup_kubernetes::object::yaml;
 use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::text::{fit, heading, is_unsafe};
+use super::text::{fit, heading, indented, is_unsafe, safe};
 use super::{RED, Ui, YELLOW};
 use crate::args::Format;
 use crate::error::Failure;
@@ -30,20 +30,17 @@ impl Ui {
     }
 
     /// Prints the result of an audit. On a terminal, each finding has a coloured heading, and is indented under it.
-    pub fn findings(&self, response: &impl Serialize, text: &str) {
-        if self.format != Format::Text || !io::stdout().is_terminal() {
-            return self.result(response, text);
+    pub fn audit(&self, audit: &Audit) {
+        if self.format != Format::Text || !io::stdout().is_terminal() || audit.paragraphs.is_empty() {
+            return self.result(audit, &audit.text);
         }
-        let text = heading(text);
-        let paragraphs = text.split("\n\n").map(|paragraph| {
-            let (first, rest) = paragraph.split_once('\n').unwrap_or_default();
-            let style = match first.split_once("  ") {
-                Some(("CRITICAL", _)) => RED,
-                Some(("WARNING", _)) => YELLOW,
-                _ => return paragraph.to_owned(),
-            };
-            let indent = |line: &str| if is_command(line) { line.to_owned() } else { format!("  {line}") };
-            format!("{style}{first}{style:#}\n{}", rest.lines().map(indent).join("\n"))
+        let paragraphs = audit.paragraphs.iter().enumerate().map(|(index, paragraph)| match paragraph {
+            Paragraph::Other(text) if index == 0 => heading(text),
+            Paragraph::Other(text) => safe(text),
+            Paragraph::Finding { severity, heading, text } => {
+                let style = if *severity == Severity::Critical { RED } else { YELLOW };
+                format!("{style}{}{style:#}\n{}", safe(heading), indented(&safe(text)))
+            }
         });
         print_text(&paragraphs.format("\n\n").to_string());
     }
@@ -111,7 +108,7 @@ pub fn note_write(result: io::Result<()>) {
 /// The failure if something could not be written to standard output.
 pub fn write_failure() -> Option<Failure> {
     let message = format!("Standard output can't be written, so it is incomplete: {}", WRITE_ERROR.get()?);
-    Some(Failure::new(ErrorKind::FileError, message))
+    Some(Failure::verbatim(ErrorKind::FileError, message))
 }
 
 /// JSON in which no character controls the terminal.

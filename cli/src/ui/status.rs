@@ -51,7 +51,7 @@ impl Ui {
     /// Each of these is a paragraph.
     pub(super) fn warnings_of(&self, status: &Status) {
         for warning in &status.warnings {
-            self.warning_after("\n", warning);
+            self.warning_after("\n", &warning.to_string());
         }
     }
 }

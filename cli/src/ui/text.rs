@@ -58,6 +58,11 @@ fn wrap(line: &str, columns: usize) -> String {
     format!("{start}{}", wrapped.trim_start())
 }
 
+/// Indents a text under a heading. [`fit`] indents its commands.
+pub fn indented(text: &str) -> String {
+    text.lines().map(|line| if is_command(line) { line.to_owned() } else { format!("  {line}") }).join("\n")
+}
+
 /// A text whose first line is bold.
 pub fn heading(text: &str) -> String {
     let text = safe(text);
@@ -66,8 +71,8 @@ pub fn heading(text: &str) -> String {
 }
 
 /// Keeps the text of a response from controlling the terminal.
-pub fn safe(text: &str) -> String {
-    text.replace(is_unsafe, "\u{fffd}")
+pub fn safe(text: &(impl ToString + ?Sized)) -> String {
+    text.to_string().replace(is_unsafe, "\u{fffd}")
 }
 
 pub fn is_unsafe(character: char) -> bool {

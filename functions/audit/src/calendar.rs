@@ -83,7 +83,7 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
             }
             ul {
                 @for finding in findings.iter().take(FINDINGS_MAX) {
-                    li { (badge(Some(finding), true)) " " (finding.message) }
+                    li { (badge(Some(finding), true)) " " (finding.message.to_string()) }
                 }
                 @if findings.len() > FINDINGS_MAX {
                     li.soft { "… and " (findings.len() - FINDINGS_MAX) " more findings." }

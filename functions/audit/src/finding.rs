@@ -1,18 +1,19 @@
 //! Findings: what is wrong, how severe it is, and what to do about it.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::owner;
 use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
 use itertools::Itertools;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;
 
 /// How severe a finding is. The worst severity is the greatest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Severity {
@@ -26,7 +27,7 @@ pub enum Severity {
 ///
 /// While kops's state store is unsafe, the advice of a kind is only shown if `SAFE_ADVICE` in `checks/state_store.rs`
 /// has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Kind {
@@ -63,7 +64,7 @@ pub enum Kind {
 }
 
 /// Something that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub severity: Severity,
     pub kind: Kind,
@@ -71,7 +72,7 @@ pub struct Finding {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
     /// All clusters that it is about, if there are several.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clusters: Vec<ClusterName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd_cluster: Option<EtcdClusterName>,
@@ -80,10 +81,10 @@ pub struct Finding {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<VolumeId>,
     /// What is wrong. It must be clear without the other fields.
-    pub message: String,
-    /// What to do: a sentence, and commands on lines of their own.
+    pub message: Advice,
+    /// What to do.
     #[serde(skip)]
-    pub next_step: String,
+    pub next_step: Advice,
     /// See [`Self::with_cause`].
     #[serde(skip)]
     pub cause: Option<String>,
@@ -93,8 +94,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// See [`Severity::Critical`]. Commands in `next_step` are on lines of their own.
-    pub fn critical(kind: Kind, message: impl Into<String>, next_step: impl Into<String>) -> Self {
+    /// See [`Severity::Critical`].
+    pub fn critical(kind: Kind, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
         Self {
             severity: Severity::Critical,
             kind,
@@ -111,7 +112,7 @@ impl Finding {
     }
 
     /// See [`Severity::Warning`].
-    pub fn warning(kind: Kind, message: impl Into<String>, next_step: impl Into<String>) -> Self {
+    pub fn warning(kind: Kind, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
         Self { severity: Severity::Warning, ..Self::critical(kind, message, next_step) }
     }
 
@@ -198,24 +199,15 @@ fn with_places(all: &[&Finding]) -> Finding {
     } else {
         return first;
     };
-    let message = format!("{}\nThe same applies to {others}.", joined.message);
+    let message = joined.message.then(format!("The same applies to {others}."));
     Finding { member: None, volume_id: None, message, next_step: next_steps(all), ..joined }
 }
 
 /// The next steps of several findings. Those with the same sentence have it once, above all their commands.
-fn next_steps(all: &[&Finding]) -> String {
-    let steps = all.iter().map(|finding| finding.next_step.as_str()).unique().collect_vec();
-    let mut lines = Vec::new();
-    let mut last_sentence = "";
-    for step in steps.iter().take(PLACES_MAX) {
-        let (sentence, commands) = step.split_once('\n').unwrap_or((step, ""));
-        lines.push(if sentence == last_sentence { commands } else { step });
-        last_sentence = sentence;
-    }
-    if steps.len() > PLACES_MAX {
-        lines.push("The next audit has the commands for the others.");
-    }
-    lines.join("\n")
+fn next_steps(all: &[&Finding]) -> Advice {
+    let steps = all.iter().map(|finding| &finding.next_step).unique().collect_vec();
+    let others = (steps.len() > PLACES_MAX).then_some("The next audit has the commands for the others.");
+    Advice::merge(steps.into_iter().take(PLACES_MAX)).then(others)
 }
 
 /// `vol-0a (main/a of k8s.mycompany.tld)`

@@ -30,8 +30,9 @@ use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::ShellCommand;
+pub use finding::Severity;
 use jiff::Timestamp;
-pub use response::Audit;
+pub use response::{Audit, Paragraph, Worst};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -79,7 +80,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Ok(Response::Widget(calendar::html(&context, &results, widget["theme"] == "dark")));
     }
 
-    let mut audit = Audit::new(&context, &results, &invocation.account);
+    let mut audit = text::with_screen(Audit::new(&context, &results), &context, &invocation.account);
     // An audit of another time is no news.
     if event.now.is_none() {
         // Only CloudWatch reads these lines. In the command, they would spoil its output.

@@ -1,24 +1,26 @@
 //! The result of an audit.
 
 use std::collections::{BTreeSet, HashSet};
+use std::fmt;
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, Tags, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, has_etcd_tag};
 use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::checks::Results;
 use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::finding::{Finding, Kind, Severity};
 use crate::summary::ClusterSummary;
-use crate::{text, unchecked};
+use crate::unchecked;
 
 /// The result of an audit.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Audit {
     pub(crate) audited_at: Timestamp,
-    pub(crate) worst: &'static str,
+    pub worst: Worst,
     pub(crate) alerted: bool,
     pub(crate) clusters: Vec<ClusterSummary>,
     /// The worst first.
@@ -26,11 +28,56 @@ pub struct Audit {
     /// What was not looked at.
     pub(crate) unchecked: Vec<String>,
     pub(crate) orphaned_snapshots: OrphanedSnapshots,
-    pub(crate) text: String,
+    pub text: String,
+    /// `text` in parts, so that a terminal can highlight the findings. Empty if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paragraphs: Vec<Paragraph>,
+    /// Whether something that wasn't checked may hide a finding.
+    #[serde(skip)]
+    pub(crate) has_doubts: bool,
+}
+
+/// The severity of the worst finding, if there is any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum Worst {
+    Ok,
+    Warning,
+    Critical,
+}
+
+impl Worst {
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// A paragraph of an audit's text.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Paragraph {
+    Finding { severity: Severity, heading: String, text: Advice },
+    Other(String),
+}
+
+impl From<String> for Paragraph {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
+
+impl fmt::Display for Paragraph {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Finding { heading, text, .. } => write!(f, "{heading}\n{text}"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
 }
 
 /// The number and size of snapshots that DLM will never delete.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct OrphanedSnapshots {
     pub count: usize,
     /// The size of their volumes. The snapshots themselves are smaller.
@@ -40,23 +87,27 @@ pub struct OrphanedSnapshots {
 }
 
 impl Audit {
-    /// `account` is the id of the AWS account.
-    pub(crate) fn new(context: &Context, results: &Results, account: &str) -> Self {
+    /// It has no text yet.
+    pub(crate) fn new(context: &Context, results: &Results) -> Self {
         let doubts = unchecked::doubts(context, results);
         let has_doubts = !doubts.is_empty();
         let summary = |(name, cluster)| ClusterSummary::new(cluster, results.verdicts[name], context.now);
-        let mut audit = Self {
+        Self {
             audited_at: context.now,
-            worst: results.findings.first().map_or("ok", |one| one.severity.into()),
+            worst: match results.findings.first().map(|one| one.severity) {
+                None => Worst::Ok,
+                Some(Severity::Warning) => Worst::Warning,
+                Some(Severity::Critical) => Worst::Critical,
+            },
             alerted: false,
             clusters: context.clusters.iter().map(summary).collect(),
             findings: results.findings.clone(),
             unchecked: [doubts, unchecked::notes(context)].concat(),
             orphaned_snapshots: orphaned_snapshots(context, &results.findings),
             text: String::new(),
-        };
-        audit.text = text::screen(&audit, context, has_doubts, account);
-        audit
+            paragraphs: Vec::new(),
+            has_doubts,
+        }
     }
 }
 

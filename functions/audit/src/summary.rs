@@ -3,7 +3,7 @@
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::AuditedCluster;
 use crate::verdict::Verdict;
@@ -12,7 +12,7 @@ use crate::verdict::Verdict;
 pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "BACKUPS", "LAST DRILL", "LOCKED UNTIL"];
 
 /// An item of `clusters` in the response.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct ClusterSummary {
     pub cluster: ClusterName,
     pub volumes: usize,
@@ -31,7 +31,7 @@ pub struct ClusterSummary {
     pub down: Option<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct LastDrill {
     at: Timestamp,
     /// How long it took until all volumes were available. `None` if it has failed.

@@ -203,7 +203,7 @@ fn audit(account: &Account, now: &str) -> Audit {
 }
 
 fn audit_in(context: &Context) -> Audit {
-    let audit = Audit::new(context, &checks::run(context), "123456789012");
+    let audit = text::with_screen(Audit::new(context, &checks::run(context)), context, "123456789012");
     truth::assert_consistent(&audit);
     audit
 }
@@ -308,7 +308,7 @@ fn a_healthy_cluster_has_no_findings() {
     for members in ["a", "a,b,c", "a,b,c,d,e"] {
         let account = healthy(members);
         for now in ["20T07:30", "22T06:00", "22T07:29", NOW] {
-            assert_eq!(audit(&account, now).worst, "ok", "{members} {now}");
+            assert_eq!(audit(&account, now).worst.as_str(), "ok", "{members} {now}");
         }
     }
     let audit = audit(&healthy("a,b,c"), NOW);
@@ -332,7 +332,7 @@ fn missing_snapshots() {
         snapshot_of(account, "snap-main-b-22-06-00").state = SnapshotState::Pending;
     }), @"snapshot_missing main/b");
     let events = audit_after(|account| remove_since(account, "vol-events", "22T06:00"));
-    assert_eq!((events.worst, events.findings.len()), ("warning", 1));
+    assert_eq!((events.worst.as_str(), events.findings.len()), ("warning", 1));
 
     // These changes explain it.
     let changes: [Damage; 5] = [
@@ -473,7 +473,7 @@ fn clusters_that_could_not_be_restored() {
     let severity = |problem: Problem| {
         let audit = audit_after(|account| check(account).outcome = Err(problem));
         let kinds: Vec<&str> = audit.findings.iter().map(|finding| finding.kind.into()).collect();
-        format!("{} {}", audit.worst, kinds.join(", "))
+        format!("{} {}", audit.worst.as_str(), kinds.join(", "))
     };
     let doubtful = Doubtful { is_rival: false, backup: plan(NOW).backup, earlier: None };
     assert_snapshot!(severity(Problem::Backup(BackupError::NoBackup(Box::default()))), @"critical not_restorable");
@@ -615,7 +615,7 @@ fn the_spec_has_the_quota() {
     let raised = "manager: {env: [{name: ETCD_QUOTA_BACKEND_BYTES, value: '8589934592'}]}";
     for (main, worst) in [("", "warning"), (raised, "ok")] {
         let large: Damage = |account| metadata(account, "a").size_bytes = 5 << 29;
-        assert_eq!(with_kops(&[("22T07:15", None)], main, large).worst, worst);
+        assert_eq!(with_kops(&[("22T07:15", None)], main, large).worst.as_str(), worst);
     }
 }
 
@@ -650,9 +650,9 @@ fn a_key_that_may_not_be_used_is_critical_although_there_is_a_plan() {
         let plan = check(account).outcome.as_mut().unwrap();
         plan.warnings = vec![Warning::KeyUnusable("key-1".to_owned(), error)];
     });
-    assert_eq!(audit.worst, "critical");
+    assert_eq!(audit.worst.as_str(), "critical");
     assert_eq!(audit.clusters[0].restorable, Some(false));
-    assert!(audit.findings[0].message.contains("the KMS key key-1: kms:Decrypt failed"));
+    assert!(audit.findings[0].message.to_string().contains("the KMS key key-1: kms:Decrypt failed"));
 }
 
 #[test]
@@ -725,10 +725,10 @@ fn clusters_can_be_left_out() {
             account.snapshots.clear();
         })
     };
-    assert_eq!((off("vol").worst, off("vol").clusters.len()), ("ok", 0));
+    assert_eq!((off("vol").worst.as_str(), off("vol").clusters.len()), ("ok", 0));
     let note = "\nk8s is not audited, because its volumes have the tag etcd-backup=off.";
     assert!(off("vol").text.ends_with(note));
-    assert_eq!(off("vol-main").worst, "critical");
+    assert_eq!(off("vol-main").worst.as_str(), "critical");
     // The cluster was deleted. Its last snapshots have the tag, too.
     assert_snapshot!(found(|account| {
         lose(account, &["vol"]);
@@ -804,7 +804,7 @@ fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
         let kinds: Vec<&str> = findings.iter().map(|finding| finding.kind.into()).collect();
         assert_eq!(kinds, ["state_store_unsafe", "volume_missing"]);
         assert_eq!(
-            findings[1].next_step,
+            findings[1].next_step.to_string(),
             "First solve state_store_unsafe of k8s, because anything else could empty etcd. Then ask again:\n\
              etcd-backup audit k8s --region eu-west-2"
         );
@@ -817,7 +817,7 @@ fn old_backups_of_kops_do_not_hide_the_advice_to_restore() {
     let backup = "2026-11-20T07:15:00Z-000042/_etcd_backup.meta";
     let findings = with_files("a,b", &[backup, CREATED, SPEC]);
     assert_eq!(findings.len(), 1);
-    assert!(findings[0].next_step.starts_with("Restore the cluster."));
+    assert!(findings[0].next_step.to_string().starts_with("Restore the cluster."));
 }
 
 #[test]

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
-use etcd_backup_core::format::{count, more, utc};
+use etcd_backup_core::format::{count, utc};
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
 use crate::context::Context;
 use crate::finding::Finding;
-use crate::response::Audit;
+use crate::response::{Audit, Paragraph};
 use crate::summary::{COLUMNS, ClusterSummary};
 
 /// How many clusters, findings and things that weren't looked at a text lists.
@@ -20,38 +20,41 @@ const FINDINGS_MAX: usize = 50;
 /// With a longer name in it, a row would have more than 80 columns.
 const NAME_WIDTH_MAX: usize = 17;
 
-/// The field `text` of the response. `has_doubts` is true if something that wasn't checked may hide a finding.
-pub fn screen(audit: &Audit, context: &Context, has_doubts: bool, account: &str) -> String {
-    let first_line = format!("{} ({}, account {account})", headline(audit, context, has_doubts), context.shell.region);
-    paragraphs(chain!([first_line, table(audit)], findings(audit), [unchecked(audit), orphans(audit, context)]))
+/// Adds the text to the response. `account` is the id of the AWS account.
+pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
+    let first_line = format!("{} ({}, account {account})", headline(&audit, context), context.shell.region);
+    let before = paragraphs([first_line, table(&audit)]);
+    let all = chain!(before, findings(&audit), paragraphs([unchecked(&audit), orphans(&audit, context)])).collect_vec();
+    let text = all.iter().join("\n\n");
+    Audit { text, paragraphs: if audit.findings.is_empty() { Vec::new() } else { all }, ..audit }
 }
 
 /// An e-mail is read in a proportional font, so it has the findings first, and no table.
 pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
     let worst = worst(audit);
     let place = named(worst.iter().flat_map(|finding| finding.all_clusters())).map(|place| format!(" for {place}"));
-    let subject = format!("{}: {}{}", audit.worst.to_uppercase(), title(&worst), place.unwrap_or_default());
+    let subject = format!("{}: {}{}", audit.worst.as_str().to_uppercase(), title(&worst), place.unwrap_or_default());
     let line = |cluster: &ClusterSummary| format!("{}: {}", cluster.cluster, cluster.line(audit.audited_at));
     let clusters = limited(worst_first(audit).map(line), CLUSTERS_MAX, "cluster").join("\n");
     let audited = format!("{}.", invocation.subject(&format!("Audited at {}", utc(audit.audited_at))));
-    let text = paragraphs(chain!(findings(audit), [clusters, unchecked(audit), audited]));
+    let text = findings(audit).chain(paragraphs([clusters, unchecked(audit), audited])).join("\n\n");
     Alert { subject: invocation.subject(&subject), text, next_steps: Vec::new() }
 }
 
-fn paragraphs(all: impl Iterator<Item = String>) -> String {
-    all.filter(|paragraph| !paragraph.is_empty()).join("\n\n")
+fn paragraphs(texts: impl IntoIterator<Item = String>) -> impl Iterator<Item = Paragraph> {
+    texts.into_iter().filter(|text| !text.is_empty()).map(Paragraph::Other)
 }
 
-fn headline(audit: &Audit, context: &Context, has_doubts: bool) -> String {
+fn headline(audit: &Audit, context: &Context) -> String {
     let all = audit.clusters.len();
     let refused = audit.clusters.iter().filter(|cluster| cluster.restorable == Some(false)).count();
     if refused > 0 {
         format!("CRITICAL: {refused} of {} can't be restored", count(all, "cluster"))
     } else if !audit.findings.is_empty() {
-        format!("{}: {}", audit.worst.to_uppercase(), title(&worst(audit)))
+        format!("{}: {}", audit.worst.as_str().to_uppercase(), title(&worst(audit)))
     } else if let Some(down) = audit.clusters.iter().find(|cluster| cluster.down.is_some()) {
         format!("No findings, but {} is down", down.cluster)
-    } else if has_doubts {
+    } else if audit.has_doubts {
         "No findings, but not everything was checked".to_owned()
     } else if all > 0 {
         format!("OK: {} can be restored", count(all, "cluster"))
@@ -83,9 +86,13 @@ fn worst_first(audit: &Audit) -> impl ExactSizeIterator<Item = &ClusterSummary> 
 }
 
 /// The first items, and one that counts the others.
-fn limited(items: impl ExactSizeIterator<Item = String>, max: usize, noun: &str) -> impl Iterator<Item = String> {
+fn limited<T: From<String>>(
+    items: impl ExactSizeIterator<Item = T>,
+    max: usize,
+    noun: &str,
+) -> impl Iterator<Item = T> {
     let others = items.len().saturating_sub(max);
-    items.take(max).chain((others > 0).then(|| format!("… and {}", count(others, &format!("more {noun}")))))
+    items.take(max).chain((others > 0).then(|| format!("… and {}", count(others, &format!("more {noun}"))).into()))
 }
 
 /// A row for each cluster, and when they were checked. If a name is long, each name gets a line of its own.
@@ -114,16 +121,13 @@ fn table(audit: &Audit) -> String {
 }
 
 /// A paragraph for each finding: where it is, what is wrong, the next step, and where to read more.
-fn findings(audit: &Audit) -> impl Iterator<Item = String> {
+fn findings(audit: &Audit) -> impl Iterator<Item = Paragraph> {
     let paragraph = |finding: &Finding| {
         let kind: &str = finding.kind.into();
         let severity = <&str>::from(finding.severity).to_uppercase();
         let heading = chain!([severity], named(finding.all_clusters()), [kind.to_owned()]).join("  ");
-        // A message of the plan may have named a more exact topic.
-        let more = (!finding.message.contains(&more(""))).then(|| more(kind));
-        let lines =
-            chain!([heading], finding.message.lines().chain(finding.next_step.lines()).map(str::to_owned), more);
-        lines.collect_vec().join("\n")
+        let text = finding.message.clone().then(finding.next_step.clone()).topic(kind);
+        Paragraph::Finding { severity: finding.severity, heading, text }
     };
     limited(audit.findings.iter().map(paragraph), FINDINGS_MAX, "finding")
 }

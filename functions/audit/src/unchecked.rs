@@ -1,8 +1,9 @@
 //! What the audit has not looked at, and other notes that are no findings.
 
 use etcd_backup_aws::sns::Subscribers;
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
-use etcd_backup_core::format::{more, short_list};
+use etcd_backup_core::format::short_list;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store;
@@ -21,7 +22,7 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
     let mut doubts = Vec::new();
     doubts.extend(account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}")));
     let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
-    doubts.extend(shell.offer_local(|shell| shell.with_place(audit)));
+    doubts.extend(shell.offer_local(|shell| shell.with_place(audit)).map(String::from));
     for (name, cluster) in &context.clusters {
         // An error that lasts is a finding.
         let store = &cluster.state_store;
@@ -56,7 +57,7 @@ pub fn notes(context: &Context) -> Vec<String> {
     notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));
     let deleted = context.deleted.keys();
     notes.extend(deleted.map(|name| {
-        format!("{name} is not audited, because it was deleted over 4 days ago.\n{}", more("deleted-cluster"))
+        advice!("{name} is not audited, because it was deleted over 4 days ago.").topic("deleted-cluster").to_string()
     }));
     for (name, _) in account.records.iter().filter(|(_, records)| records.are_restores_unreadable) {
         notes.push(format!("A record of {name} can't be read, so findings may ignore its restores."));

@@ -3,11 +3,13 @@
 //! The function `restore` finds that out with a plan, and records it as the cluster's check. This only reports that
 //! check, whatever its reason was. What the audit sees now can turn a yes into a no, but never a no into a yes.
 
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{BackupError, BackupWarning, COMPARED_WITHIN};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Plan, Problem, Warning};
+use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
 use crate::checks::locks;
@@ -70,18 +72,19 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
 /// The check has shown that a restore would fail.
 fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
     let why = check.problem(context.shell).unwrap_or_default();
-    let message = format!("The check of {} found that {} can't be restored:\n{why}", utc(check.began_at), cluster.name);
+    let message =
+        advice!("The check of {} found that {} can't be restored:", utc(check.began_at), cluster.name).then(why);
     let problem = check.outcome.as_ref().err();
     // Only a person knows whether the earlier cluster is needed. Its backups must last until somebody has decided.
     if let Some(Problem::Backup(BackupError::Doubtful(doubt))) = problem
         && !doubt.is_rival
     {
         let last_at = doubt.earlier.as_ref().unwrap_or(&doubt.backup).at;
-        let message = format!(
-            "{message}\nIf the cluster was made again on purpose, this finding ends with the first check after {}.{}",
+        let message = message.then(format!(
+            "If the cluster was made again on purpose, this finding ends with the first check after {}.{}",
             utc(last_at + COMPARED_WITHIN),
             locks::long_lock(cluster).unwrap_or_default()
-        );
+        ));
         let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
         return Finding::critical(Kind::NotRestorable, message, keep.unwrap_or_default());
     }
@@ -116,7 +119,9 @@ fn began_anew(context: &Context, cluster: &AuditedCluster, check: &Check) -> Opt
         utc(check.began_at)
     );
     let audit = context.shell.audit(Some(&cluster.name));
-    let next_step = format!("See whether your data is there, and check again:\nkubectl get namespaces\n{audit}");
+    let next_step = advice!("See whether your data is there, and check again:")
+        .command(ShellCommand::new("kubectl get namespaces"))
+        .command(audit);
     Some(Finding::critical(Kind::NotRestorable, message, next_step))
 }
 
@@ -127,7 +132,7 @@ fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) ->
     }
     let name = &cluster.name;
     let message = format!("{name} has no good backup any more. The check of {} still found one.", utc(check.began_at));
-    let next_step = format!("Take snapshots now:\n{}", context.shell.etcd_backup("backup", name));
+    let next_step = advice!("Take snapshots now:").command(context.shell.etcd_backup("backup", name));
     Some(Finding::critical(Kind::NotRestorable, message, next_step))
 }
 
@@ -141,14 +146,14 @@ fn old_backup(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Optio
         return None;
     }
     let why = why.text(&plan.event, context.shell);
-    let message = format!("{} has no good backup of the last two days. {why}", cluster.name);
+    let message = advice!("{} has no good backup of the last two days.", cluster.name).and(why);
     Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)))
 }
 
 /// AWS has failed temporarily, so the check shows nothing.
 fn inconclusive(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
     let why = check.problem(context.shell).unwrap_or_default();
-    let message = format!("The check of {} has failed for {}:\n{why}", utc(check.began_at), cluster.name);
+    let message = advice!("The check of {} has failed for {}:", utc(check.began_at), cluster.name).then(why);
     Finding::warning(Kind::NotRestorable, message, check_now(context, cluster))
 }
 
@@ -179,10 +184,10 @@ fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_cause("no check"))
 }
 
-fn check_now(context: &Context, cluster: &AuditedCluster) -> String {
-    format!("Check it now:\n{}", context.shell.audit(Some(&cluster.name)))
+fn check_now(context: &Context, cluster: &AuditedCluster) -> Advice {
+    advice!("Check it now:").command(context.shell.audit(Some(&cluster.name)))
 }
 
-pub fn check_again(context: &Context, cluster: &AuditedCluster) -> String {
-    format!("When that is solved, check again:\n{}", context.shell.audit(Some(&cluster.name)))
+pub fn check_again(context: &Context, cluster: &AuditedCluster) -> Advice {
+    advice!("When that is solved, check again:").command(context.shell.audit(Some(&cluster.name)))
 }

@@ -3,8 +3,8 @@
 use etcd_backup_aws::dlm::{ENABLED, Policy, StateChange};
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::dlm::DuplicateTag;
-use etcd_backup_core::format::more;
 use etcd_backup_core::settings::Settings;
 use jiff::tz::TimeZone;
 
@@ -56,10 +56,11 @@ fn dlm_has_stopped(invocation: &Invocation, policy: &Policy, text: String) -> Al
     Alert {
         subject: invocation.subject("CRITICAL: DLM stopped taking etcd snapshots"),
         text,
-        next_steps: vec![format!(
-            "converge has enabled the policy again. After DLM's next run, check that it still is:\n{get}\n{}",
-            more("policy_missing")
-        )],
+        next_steps: vec![
+            advice!("converge has enabled the policy again. After DLM's next run, check that it still is:")
+                .command(get)
+                .topic("policy_missing"),
+        ],
     }
 }
 
@@ -68,10 +69,10 @@ fn tag_stops_dlm(invocation: &Invocation, response: &Response) -> Alert {
     Alert {
         subject: invocation.subject("CRITICAL: a volume's tag stops etcd snapshots"),
         text: response.text.clone(),
-        next_steps: vec![format!(
-            "Do what the warning says. converge enables the DLM policy again by itself.\n{}",
-            more("volume_tag_wrong")
-        )],
+        next_steps: vec![
+            advice!("Do what the warning says. converge enables the DLM policy again by itself.")
+                .topic("volume_tag_wrong"),
+        ],
     }
 }
 
@@ -80,7 +81,7 @@ fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
     Alert {
         subject: invocation.subject("WARNING: etcd backup settings were changed"),
         text,
-        next_steps: vec![format!("{next_step}\n{}", more("settings"))],
+        next_steps: vec![Advice::from(next_step).topic("settings")],
     }
 }
 
@@ -93,6 +94,6 @@ fn nothing_takes_snapshots(invocation: &Invocation, response: &Response) -> Aler
              existed before.\n\n{}",
             response.text
         ),
-        next_steps: vec!["Decide as described above. Until then, this alert comes once a day.".to_owned()],
+        next_steps: vec!["Decide as described above. Until then, this alert comes once a day.".into()],
     }
 }

@@ -7,14 +7,14 @@ use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy, our_schedule, pairs};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::format::list;
 use etcd_backup_core::settings::Settings;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::Actual;
 use crate::desired::{Desired, IAM_POLICY_NAME};
 
 /// A resource that has to be created or updated.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ResourceChange {
     pub operation: Operation,
     pub resource: Resource,
@@ -34,7 +34,7 @@ impl fmt::Display for ResourceChange {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Operation {
@@ -42,7 +42,7 @@ pub enum Operation {
     Update,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]
 pub enum Resource {
@@ -53,7 +53,7 @@ pub enum Resource {
 }
 
 /// A field of a resource that has to change.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Difference {
     pub field: String,
     pub actual: String,

@@ -22,7 +22,7 @@ use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::error::{AwsError, Error, read_event};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
-pub use response::Response;
+pub use response::{Outcome, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

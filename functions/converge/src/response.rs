@@ -2,35 +2,36 @@
 
 use aws_sdk_dlm::types::Schedule;
 use etcd_backup_aws::dlm::{Policy, pairs};
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
-use etcd_backup_core::format::{count, more, sanitize};
+use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::shell::Shell;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
 use crate::differences::{Operation, ResourceChange};
 use crate::{Action, Actual, Ownership};
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
     action: Action,
-    pub(crate) outcome: Outcome,
+    pub outcome: Outcome,
     /// `None` if the policy doesn't exist yet.
     policy_id: Option<String>,
     role_arn: String,
     changes: Vec<ResourceChange>,
     warnings: Vec<String>,
     /// Whether a person must first decide about resources that existed before. Then the text has the command for that.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    needs_decision: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_decision: bool,
     /// The same as text, for people.
-    pub(crate) text: String,
+    pub text: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Unchanged,
     Changed,
     Drifted,
@@ -81,7 +82,7 @@ impl Response {
             if actual.role.is_some() && actual.dlm_policies.is_empty() {
                 text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
             }
-            text += &format!("\n{}", more("migrate-from-terraform"));
+            text = Advice::from(text).topic("migrate-from-terraform").into();
         }
         let needs_decision =
             outcome == Outcome::Drifted && (ownership == Ownership::NeedsConsent || !actual.other_policies.is_empty());

@@ -62,7 +62,8 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let unchecked = catalog.state_store.unchecked().iter().map(ToString::to_string).collect_vec();
     let gaps = |gap: char| {
         let unchecked = unchecked.iter().map(|text| format!("{gap}{text}")).join("");
-        unchecked + &locks_note + &state_store_note(catalog.state_store.failure.as_ref())
+        let failure = catalog.state_store.failure.as_ref().map(|error| format!("\n{}", state_store_note(error)));
+        unchecked + &locks_note + &failure.unwrap_or_default()
     };
     let text = match set_aside {
         None if backups.all.is_empty() => format!("No backup of {cluster} was found.{}", gaps('\n')),

@@ -35,7 +35,7 @@ impl Report<'_> {
         let surviving_data = if self.action == Action::Restore { plan.surviving_data.as_ref() } else { None };
         let mut status = self.status(plan, Some(state), problem, &[]);
         status.summary = summary::of_plan(plan, state, surviving_data, self);
-        status.unchecked.extend(self.shell.offer_local(|shell| plan.event.command(shell)));
+        status.unchecked.extend(self.shell.offer_local(|shell| plan.event.command(shell)).map(String::from));
         for unchecked in &status.unchecked {
             status.summary += &format!("\n\n{unchecked}");
         }
@@ -126,7 +126,7 @@ impl Report<'_> {
             stage: Stage::Planned,
             cluster_state: state.map(|state| state.name().to_owned()),
             cluster_state_text: state.map(ClusterState::text),
-            problem: problem.map(|problem| format!("{}\n{}", problem.text(&plan.event, self.shell), problem.more())),
+            problem: problem.map(|problem| problem.text(&plan.event, self.shell).topic(problem.topic())),
             problem_type: problem.map(Problem::kind),
             progress: None,
             healthy: None,
@@ -149,7 +149,7 @@ impl Report<'_> {
         status.summary += &format!("\n\nNow: {}", progress.what);
         status.warnings.extend(progress::delay(restore, self.shell, self.has_schedule, self.now));
         if self.is_paused(record, restore) {
-            status.warnings.push("The schedule should have resumed it by now. Resume it yourself.".to_owned());
+            status.warnings.push("The schedule should have resumed it by now. Resume it yourself.".into());
         } else if self.has_schedule {
             status.summary += "\nIt continues by itself, whether or not you resume it.";
         }

@@ -144,7 +144,7 @@ async fn daily_run(
         Ok(Ok(kept)) => run.kept = kept.or(run.kept),
         // The check has the same problem, and reports it.
         Ok(Err(problem)) if refusal == Some(problem.kind()) => {}
-        Ok(Err(problem)) => run.lock_failure = Some(problem.text(&check.event, context.shell)),
+        Ok(Err(problem)) => run.lock_failure = Some(problem.text(&check.event, context.shell).into()),
         Err(_) => run.lock_failure = Some("The function had too little time left.".to_owned()),
     }
     log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));

@@ -41,6 +41,9 @@ pub struct Caller {
     /// The URL of the person's state store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state_store: Option<String>,
+    /// See [`Shell::will_apply`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub will_apply: bool,
 }
 
 impl Caller {
@@ -71,7 +74,7 @@ impl Invocation {
     ///
     /// The ARN has the format `arn:<partition>:lambda:<region>:<account>:function:<name>`.
     fn new(mut event: LambdaEvent<Value>, settings: &Settings) -> Result<Self, Error> {
-        let Caller { profile, state_store } = Caller::take_from(&mut event.payload)?;
+        let Caller { profile, state_store, will_apply } = Caller::take_from(&mut event.payload)?;
         let unknown_state = state_store
             .as_deref()
             .and_then(S3Prefix::parse)
@@ -82,7 +85,7 @@ impl Invocation {
         let deadline = i64::try_from(event.context.deadline).ok();
         Ok(Self {
             partition: part(1),
-            shell: Shell { profile, unknown_state, ..Shell::new(part(3)) },
+            shell: Shell { profile, unknown_state, will_apply, ..Shell::new(part(3)) },
             account: part(4),
             event: event.payload,
             now: Timestamp::now(),
@@ -144,7 +147,7 @@ impl fmt::Debug for Failure {
 
 impl From<Failure> for Diagnostic {
     fn from(Failure(error): Failure) -> Self {
-        Self { error_type: error.name().to_owned(), error_message: error.to_string() }
+        Self { error_type: error.name().to_owned(), error_message: error.advice().to_string() }
     }
 }
 

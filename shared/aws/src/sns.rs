@@ -1,5 +1,6 @@
 //! SNS: alerts, which it delivers by e-mail, and to chat applications by https.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::AwsError;
 use serde_json::{Value, json};
 
@@ -21,7 +22,7 @@ pub struct Alert {
     /// What is wrong, as plain text.
     pub text: String,
     /// What to do, in order. Commands can be pasted.
-    pub next_steps: Vec<String>,
+    pub next_steps: Vec<Advice>,
 }
 
 /// Sends an alert to the subscribers of a topic. A long subject or text is shortened.
@@ -104,7 +105,7 @@ impl Alert {
                 "textType": "client-markdown",
                 "title": without_mentions(&cut(&self.subject, TITLE_MAX)),
                 "description": without_mentions(&cut(&self.text, DESCRIPTION_MAX)),
-                "nextSteps": next_steps.map(|step| without_mentions(step)).collect::<Vec<_>>(),
+                "nextSteps": next_steps.map(|step| without_mentions(&step.to_string())).collect::<Vec<_>>(),
             },
         })
     }
@@ -143,7 +144,7 @@ mod tests {
         let alert = Alert {
             subject: "etcd backup critical: <!channel>".to_owned(),
             text: "\u{1}".repeat(100_000),
-            next_steps: vec!["Run this.".to_owned(), "Then that.".to_owned()],
+            next_steps: vec!["Run this.".into(), "Then that.".into()],
         };
         let message = alert.sns_message();
         let message: Value = serde_json::from_str(&message).unwrap();

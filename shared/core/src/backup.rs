@@ -250,6 +250,6 @@ impl fmt::Display for Unusable {
             };
             format!("{id} of {at}: {why}")
         };
-        f.write_str(&self.0.lines(line))
+        write!(f, "{}", self.0.lines(line))
     }
 }

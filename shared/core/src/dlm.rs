@@ -5,6 +5,7 @@
 use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
 
+use crate::advice::{Advice, advice};
 use crate::cluster::delete_tags;
 use crate::format::{sanitize, short_list};
 use crate::ids::VolumeId;
@@ -74,13 +75,13 @@ impl SnapshotSchedule {
 }
 
 /// What to do about a DLM policy that takes snapshots of etcd volumes and isn't ours. It ends with a command.
-pub fn keep_or_adopt(shell: &Shell, id: &str) -> String {
+pub fn keep_or_adopt(shell: &Shell, id: &str) -> Advice {
     let update = shell.aws("dlm update-lifecycle-policy").option("--policy-id", id);
-    format!(
+    advice!(
         "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the \
-         right description, and see what would change:\n{}",
-        update.option("--description", DLM_POLICY_DESCRIPTION).and(shell.converge())
+         right description, and see what would change:"
     )
+    .command(update.option("--description", DLM_POLICY_DESCRIPTION).and(shell.converge()))
 }
 
 /// A tag that stops a DLM policy: a schedule copies it from volumes, and also adds a tag with its key.
@@ -106,19 +107,19 @@ impl DuplicateTag {
     }
 
     /// What to do. It ends with a command if the volumes can do without the tag.
-    pub fn next_step(&self, shell: &Shell) -> String {
+    pub fn next_step(&self, shell: &Shell) -> Advice {
         let key = sanitize(&self.key);
         let change_policy = format!(
             "take {key} out of TagsToAdd: in the stack's parameter if it is there, and otherwise in the DLM policy"
         );
         if self.is_needed {
-            return format!("The volumes need this tag. So {change_policy}.");
+            return advice!("The volumes need this tag. So {change_policy}.");
         }
-        format!(
+        advice!(
             "If {key} is in the cloudLabels of kops's spec, kops puts it back on the volumes. In that case, remove it \
-             there too, or {change_policy}. To remove the tag from the volumes:\n{}",
-            delete_tags(shell, &self.volumes, std::slice::from_ref(&self.key))
+             there too, or {change_policy}. To remove the tag from the volumes:"
         )
+        .command(delete_tags(shell, &self.volumes, std::slice::from_ref(&self.key)))
     }
 }
 

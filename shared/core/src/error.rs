@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use thiserror::Error;
 
+use crate::advice::Advice;
 use crate::format::sanitize;
 
 /// An error of a function.
@@ -15,8 +16,8 @@ use crate::format::sanitize;
 pub struct Error {
     /// What went wrong. Lambda returns its name as `errorType`.
     pub kind: ErrorKind,
-    /// Lambda returns it as `errorMessage`.
-    pub message: String,
+    /// Lambda returns it as `errorMessage`, with a topic: see [`Self::advice`].
+    pub message: Advice,
     /// The error code of AWS, if a refused call is the cause. It doesn't leave this process.
     #[serde(skip)]
     pub aws_code: Option<String>,
@@ -79,8 +80,17 @@ macro_rules! bail {
 
 impl Error {
     /// An error of this kind.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, message: impl Into<Advice>) -> Self {
         Self { kind, message: message.into(), aws_code: None }
+    }
+
+    /// The whole message. It ends with its own topic, or else with that of its kind.
+    pub fn advice(&self) -> Advice {
+        match self.kind {
+            // Its page is about the fields of events, which a user of the command hasn't written.
+            ErrorKind::InvalidEvent => self.message.clone(),
+            _ => self.message.clone().topic(self.name()),
+        }
     }
 
     /// The name that Lambda returns as `errorType`.
@@ -91,7 +101,7 @@ impl Error {
 
 impl From<AwsError> for Error {
     fn from(error: AwsError) -> Self {
-        Self { kind: ErrorKind::AwsError, message: error.to_string(), aws_code: error.code }
+        Self { kind: ErrorKind::AwsError, message: error.to_string().into(), aws_code: error.code }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Parts of messages.
 
+use crate::advice::Advice;
 use std::fmt::Display;
 
 use itertools::Itertools;
@@ -10,11 +11,6 @@ use serde::{Deserialize, Serialize};
 pub const NO_KOPS: &str = "nobody may run kops update cluster, kops reconcile cluster or terraform apply";
 /// How many characters of a text from outside a message shows.
 const SHOWN_MAX: usize = 1000;
-
-/// The last line of a message, which says where to read more.
-pub fn more(topic: &str) -> String {
-    format!("More: etcd-backup explain {topic}")
-}
 
 /// `a, b, c`
 pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
@@ -99,10 +95,9 @@ impl<T, const MAX: usize> Truncated<T, MAX> {
     }
 
     /// A line for each item, and one for the number of the others.
-    pub fn lines<Line: Display>(&self, line: impl Fn(&T) -> Line) -> String {
+    pub fn lines<Line: Into<Advice>>(&self, line: impl Fn(&T) -> Line) -> Advice {
         let more = self.total - self.items.len();
-        let more = (more > 0).then(|| format!("and {more} more"));
-        self.items.iter().map(|item| line(item).to_string()).chain(more).join("\n")
+        Advice::from_iter(self.items.iter().map(line)).then((more > 0).then(|| format!("and {more} more")))
     }
 }
 

@@ -8,6 +8,7 @@
 //! 4. [`health`]: what each member lacks, and whether the cluster is in use, down or lost. [`state`] has the words.
 //! 5. [`restore`]: events, plans, restores and responses.
 
+pub mod advice;
 pub mod backup;
 pub mod cluster;
 pub mod dlm;

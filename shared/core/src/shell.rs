@@ -5,6 +5,7 @@
 
 use std::fmt::{self, Display};
 
+use crate::advice::{Advice, advice};
 use crate::format::{is_control, sanitize};
 use crate::ids::{ClusterName, InstanceId, VolumeId};
 
@@ -13,6 +14,8 @@ const PROGRAMS: [&str; 10] =
     ["aws", "echo", "etcd-backup", "eval", "jq", "kops", "kubectl", "printf", "sleep", "terraform"];
 
 /// Whether a line of a message is a [`ShellCommand`]. A sentence may begin with a program, too, but has punctuation.
+///
+/// This only decides how a terminal wraps and indents a line. It gets finished text: a page, or a response of Lambda.
 pub fn is_command(line: &str) -> bool {
     let first = line.split_whitespace().next().unwrap_or_default();
     let is_assignment = first.split_once('=').is_some_and(|(name, _)| name.bytes().all(|it| it.is_ascii_uppercase()));
@@ -20,7 +23,7 @@ pub fn is_command(line: &str) -> bool {
 }
 
 /// A line for bash or zsh.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct ShellCommand(String);
 
@@ -74,6 +77,11 @@ impl ShellCommand {
         Self(format!("{self} && {next}"))
     }
 
+    /// Like [`Self::and`], on a new line.
+    pub fn and_below(self, next: Self) -> Self {
+        Self(format!("{self} &&\n  {next}"))
+    }
+
     /// Adds a command that also runs if this one has failed.
     pub fn then(self, next: Self) -> Self {
         Self(format!("{self}; {next}"))
@@ -121,6 +129,8 @@ pub struct Shell {
     pub is_local: bool,
     /// The URL of the person's state store, if a stack does the work and doesn't know it.
     pub unknown_state: Option<String>,
+    /// Whether the caller is about to apply the plan or to resume the restore, and needs no command for that.
+    pub will_apply: bool,
 }
 
 impl Shell {
@@ -135,14 +145,16 @@ impl Shell {
     }
 
     /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
-    pub fn offer_local(&self, command: impl FnOnce(&Self) -> ShellCommand) -> Option<String> {
+    pub fn offer_local(&self, command: impl FnOnce(&Self) -> ShellCommand) -> Option<Advice> {
         let store = self.unknown_state.as_ref()?;
-        Some(format!(
-            "Your state store {} isn't in the stack's parameter StateStore, so kops's backups there weren't \
-             searched. They may be newer. To use them, do the work here:\n{}",
-            sanitize(store),
-            command(&Self { state: Some(store.clone()), is_local: true, ..self.clone() })
-        ))
+        Some(
+            advice!(
+                "Your state store {} isn't in the stack's parameter StateStore, so kops's backups there weren't \
+                 searched. They may be newer. To use them, do the work here:",
+                sanitize(store)
+            )
+            .command(command(&Self { state: Some(store.clone()), is_local: true, ..self.clone() })),
+        )
     }
 
     fn with_account(&self, command: ShellCommand) -> ShellCommand {

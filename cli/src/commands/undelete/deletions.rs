@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use etcd_backup_backups::timeline::Timeline;
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::format::{count, list, sanitize, short_list};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::undelete::{Deletion, OtherVersion, Reason};

@@ -1,20 +1,21 @@
 //! The errors of `undelete` if it has nothing to print, or lacks an object that the person has named.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::{list, more, sanitize};
+use etcd_backup_core::format::{list, sanitize};
 use etcd_backup_kubernetes::selection::Asked;
 use etcd_backup_kubernetes::undelete::{Reason, namespace_key};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
-use super::advice::{Advice, under};
 use super::objects::{AtEnd, ObjectOrigin};
+use super::report::{Report, under};
 use crate::error::Failure;
 use crate::span::{covered, late_start};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 
-impl Advice<'_> {
+impl Report<'_> {
     pub fn failure(&self) -> Option<Failure> {
         let found = self.found;
         let offers = found.offers.iter().chain(&found.later);
@@ -25,7 +26,7 @@ impl Advice<'_> {
         let (refused, missing): (Vec<&Asked>, Vec<&Asked>) = lacking.iter().partition(|one| left_out(one).is_some());
 
         if !missing.is_empty() || offers.count() + found.left_out.len() == 0 {
-            return Some(Failure::new(ErrorKind::ObjectNotFound, self.not_found(&missing).join("\n")));
+            return Some(Failure::new(ErrorKind::ObjectNotFound, self.not_found(&missing)));
         }
         let kind = match left_out(refused.first()?)?.reason {
             Reason::Unreadable(_) => ErrorKind::ObjectUnreadable,
@@ -36,7 +37,7 @@ impl Advice<'_> {
     }
 
     /// `missing` are the named objects that weren't found. Without any, nothing at all was found.
-    fn not_found(&self, missing: &[&Asked]) -> Vec<String> {
+    fn not_found(&self, missing: &[&Asked]) -> Advice {
         let names = sanitize(&missing.iter().join(" and no "));
         let first = match &self.objects.origin {
             ObjectOrigin::State(state) if missing.is_empty() => {
@@ -50,8 +51,8 @@ impl Advice<'_> {
                 format!("No {names} was deleted {}, as far as the backups show.", covered(&deletions.timeline))
             }
         };
-        [vec![first], self.left_to_kubernetes(), self.restores(), self.next_step(), vec![more("undo-a-deletion")]]
-            .concat()
+        let lines = [vec![first], self.left_to_kubernetes(), self.restores(), self.next_step()].concat();
+        Advice::from_iter(lines).topic("undo-a-deletion")
     }
 
     /// One command: for a namespace that the data lacks, for a later deletion, or else for an earlier one.

@@ -1,5 +1,6 @@
 //! What the newest backups show of the running etcd.
 
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{BackupError, BackupMetadata, Verification};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::format::{sanitize, utc};
@@ -88,11 +89,9 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
         utc(own.metadata.data_at)
     );
     let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
-        None => "Find out why no control-plane node has attached its volume.".to_owned(),
-        Some(attachment) => format!(
-            "Replace its control-plane node. This deletes no volume:\n{}",
-            context.shell.terminate([&attachment.instance])
-        ),
+        None => "Find out why no control-plane node has attached its volume.".into(),
+        Some(attachment) => advice!("Replace its control-plane node. This deletes no volume:")
+            .command(context.shell.terminate([&attachment.instance])),
     };
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
@@ -125,16 +124,12 @@ fn wrong_data(
     let members = cluster.etcd.members[&key.etcd_cluster].len();
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(newest.iter().filter(is_sound).count(), members) {
-        let next_step = format!(
-            "Too few sound members are left to repair it. See what a restore would do:\n{}",
-            context.shell.plan(name)
-        );
+        let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
+            .command(context.shell.plan(name));
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(format!("{name} data")));
     }
-    let next_step = format!(
-        "Take its volume out of the cluster, and audit again. This deletes no data:\n{}",
-        remove_from_cluster(context, cluster.etcd.volumes[key][0])
-    );
+    let next_step = advice!("Take its volume out of the cluster, and audit again. This deletes no data:")
+        .command(remove_from_cluster(context, cluster.etcd.volumes[key][0]));
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
 
@@ -152,12 +147,9 @@ fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
         utc(backup.at),
         sanitize(reason)
     );
-    let next_step = format!(
-        "Look for the reason in the log of etcd-manager:\n{}",
-        ShellCommand::new(
-            "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup"
-        )
-    );
+    let next_step = advice!("Look for the reason in the log of etcd-manager:").command(ShellCommand::new(
+        "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup",
+    ));
     Some(Finding::warning(Kind::EtcdWarning, message, next_step).of_etcd_cluster(&MAIN.into()))
 }
 

@@ -1,5 +1,6 @@
 //! The check of snapshot locks, and what other findings say about them.
 
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
@@ -25,7 +26,7 @@ pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
 }
 
 /// How to keep the last snapshot from this time or before. `None` if one of its run has a long lock.
-pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timestamp) -> Option<String> {
+pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timestamp) -> Option<Advice> {
     let mut snapshots = cluster.backups.iter().filter(|one| one.id.snapshot().is_some() && one.at <= until);
     let last = snapshots.clone().next()?;
     if snapshots.any(|one| one.at + TAKEN_TOGETHER >= last.at && cluster.lock(one).is_some_and(Lock::is_long)) {
@@ -33,8 +34,8 @@ pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timesta
     }
     let mode = LockMode::Governance.for_long_lock(cluster.lock(last))?;
     let lock = context.shell.aws("ec2 lock-snapshot").option("--snapshot-id", &last.id);
-    Some(format!(
-        "Until you have decided, keep DLM from deleting the last snapshot from before:\n{}",
-        lock.option("--lock-mode", mode).option("--lock-duration", LONG_LOCK_DAYS)
-    ))
+    Some(
+        advice!("Until you have decided, keep DLM from deleting the last snapshot from before:")
+            .command(lock.option("--lock-mode", mode).option("--lock-duration", LONG_LOCK_DAYS)),
+    )
 }

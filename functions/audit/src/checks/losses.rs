@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::format::{NO_KOPS, count, utc};
 use etcd_backup_core::health::Member;
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
@@ -19,11 +20,9 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     let AuditedCluster { name, health, .. } = cluster;
     if let Some(deletion) = cluster.deletion() {
         let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
-        let next_step = format!(
-            "If that was on purpose, do nothing: this finding ends 4 days after its last backup.\n{}\nAll steps that \
-             bring it back: etcd-backup explain deleted-cluster",
-            deletion.next_step(name, context.shell)
-        );
+        let next_step = advice!("If that was on purpose, do nothing: this finding ends 4 days after its last backup.")
+            .then(deletion.next_step(name, context.shell))
+            .then("All steps that bring it back: etcd-backup explain deleted-cluster");
         return vec![Finding::critical(Kind::VolumeMissing, message, next_step).obstacle_if(true)];
     }
     if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {
@@ -31,7 +30,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     }
     let next_step = if health.etcd_clusters().any(|etcd_cluster| health.needs_restore(etcd_cluster)) {
         let plan = context.shell.plan(name);
-        format!("Restore the cluster. Until that is done, {NO_KOPS}. This shows the plan:\n{plan}")
+        advice!("Restore the cluster. Until that is done, {NO_KOPS}. This shows the plan:").command(plan)
     } else {
         replace_volumes(context, cluster)
     };
@@ -43,11 +42,11 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     health.etcd_clusters().flat_map(|etcd_cluster| of_etcd_cluster(cluster, etcd_cluster, &next_step)).collect()
 }
 
-fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, next_step: &str) -> Vec<Finding> {
+fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, next_step: &Advice) -> Vec<Finding> {
     let name = &cluster.name;
     let members = cluster.health.members(etcd_cluster);
     let needs_restore = cluster.health.needs_restore(etcd_cluster);
-    let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step);
+    let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step.clone());
     let all_have = |lack| members.iter().all(|member| member.lack == Some(lack));
     if all_have(Lack::NoVolume) {
         let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
@@ -77,7 +76,8 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
     }
     let message = format!("{}: {}", cluster.name, health.state().text());
     let activities = context.shell.scaling_activities();
-    let next_step = format!("Its data is still there. See why its control-plane nodes don't come back:\n{activities}");
+    let next_step =
+        advice!("Its data is still there. See why its control-plane nodes don't come back:").command(activities);
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
 
@@ -91,13 +91,14 @@ fn backups(cluster: &AuditedCluster) -> String {
 }
 
 /// What to do if most volumes of each etcd cluster are left, so that etcd still works.
-fn replace_volumes(context: &Context, cluster: &AuditedCluster) -> String {
+fn replace_volumes(context: &Context, cluster: &AuditedCluster) -> Advice {
     let members = || cluster.health.all_members();
     let with_lack = |lack| members().filter(move |member| member.lack == Some(lack));
     let failed = with_lack(Lack::Failed).filter_map(|member| cluster.volume_of(member));
-    let commands = failed.map(|volume| remove_from_cluster(context, volume)).join("\n");
+    let commands = failed.map(|volume| remove_from_cluster(context, volume)).collect_vec();
     if !commands.is_empty() {
-        return format!("kops takes a failed volume for a working one. Remove its tags, and audit again:\n{commands}");
+        return advice!("kops takes a failed volume for a working one. Remove its tags, and audit again:")
+            .commands(commands);
     }
     // The node of a lost volume has the member's other volumes, or none at all.
     let lost = BTreeSet::from_iter(with_lack(Lack::NoVolume).map(|member| &member.key.member));
@@ -105,10 +106,8 @@ fn replace_volumes(context: &Context, cluster: &AuditedCluster) -> String {
     let mut nodes = BTreeSet::from_iter(cluster.nodes.iter().filter(|(_, node)| node.runs_etcd).map(|(id, _)| id));
     nodes.retain(|node| members().all(|member| holder(member) != Some(node)));
     nodes.extend(members().filter(|member| lost.contains(&member.key.member)).filter_map(holder));
-    let terminations = nodes.into_iter().map(|node| format!("\n{}", context.shell.terminate([node])));
-    format!(
-        "etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:\n{}{}",
-        ShellCommand::kops_update(&cluster.name),
-        String::from_iter(terminations)
-    )
+    let terminations = nodes.into_iter().map(|node| context.shell.terminate([node]));
+    advice!("etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:")
+        .command(ShellCommand::kops_update(&cluster.name))
+        .commands(terminations)
 }

@@ -1,6 +1,7 @@
 //! The checks of the DLM policy.
 
 use etcd_backup_aws::dlm::{ENABLED, Policy};
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
 use etcd_backup_core::format::{short_list, utc};
 
@@ -46,7 +47,8 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
     };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
-    let finding = finding(Kind::PolicyMissing, message, format!("{advice}:\n{}", context.shell.converge_and_apply()));
+    let finding =
+        finding(Kind::PolicyMissing, message, advice!("{advice}:").command(context.shell.converge_and_apply()));
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
 }
 
@@ -64,15 +66,16 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     if !policy.is_adopted() {
         let message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
         let (show, apply) = (context.shell.converge(), context.shell.converge_and_apply());
-        let next_step = format!(
-            "See what converge would change:\n{show}\nIf Terraform doesn't manage it any more, apply that:\n{apply}"
-        );
+        let next_step = advice!("See what converge would change:")
+            .command(show)
+            .then("If Terraform doesn't manage it any more, apply that:")
+            .command(apply);
         findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
     }
     for Policy { id, .. } in others {
         let message = format!("There is another DLM policy for the etcd volumes: {id}. {} is enough.", policy.id);
         let delete = context.shell.aws("dlm delete-lifecycle-policy").option("--policy-id", id);
-        let next_step = format!("If nobody needs {id}, delete it. Its snapshots stay:\n{delete}");
+        let next_step = advice!("If nobody needs {id}, delete it. Its snapshots stay:").command(delete);
         findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
     }
     findings

@@ -1,5 +1,6 @@
 //! The checks of restores and drills.
 
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::RESTORE;
 use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
 use etcd_backup_core::health::is_waiting;
@@ -31,7 +32,7 @@ pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
             cluster.map(if_down).unwrap_or_default(),
         );
         let status = context.shell.etcd_backup("status", name);
-        let next_step = format!("See how to finish the restore. Until then, {NO_KOPS}:\n{status}");
+        let next_step = advice!("See how to finish the restore. Until then, {NO_KOPS}:").command(status);
         findings.push(Finding::critical(Kind::RestoreUnfinished, message, next_step).of_cluster(name));
     }
     findings
@@ -48,11 +49,11 @@ pub fn between_volumes(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     let restore = id.map_or("A restore".to_owned(), |id| format!("The restore {}", sanitize(id)));
     let worker = if context.settings.is_local() { "this computer" } else { "the stack" };
     let message = format!("{restore} of {name} is unfinished, and {worker} doesn't work on it.{}", if_down(cluster));
-    let next_step = format!(
+    let next_step = advice!(
         "Unless somebody resumes it elsewhere, restore the cluster again. Until that is done, {NO_KOPS}. This shows \
-         the plan:\n{}",
-        context.shell.plan(name)
-    );
+         the plan:"
+    )
+    .command(context.shell.plan(name));
     Some(Finding::critical(Kind::RestoreUnfinished, message, next_step))
 }
 
@@ -67,17 +68,15 @@ pub fn drill_failed(context: &Context, cluster: &AuditedCluster) -> Option<Findi
     let drill = cluster.last_drill()?;
     let (name, at, event) = (&cluster.name, utc(drill.started_at), &drill.plan.event);
     let leftovers = drill.warnings.iter().find(|warning| matches!(warning, Warning::NotDeleted(..)));
-    let leftovers = leftovers.map(|warning| format!("\n{}", warning.text(event, context.shell)));
-    let next_step = format!("When that is solved, repeat the drill:\n{}", context.shell.etcd_backup("drill", name));
+    let leftovers = leftovers.map(|warning| warning.text(event, context.shell));
+    let next_step = advice!("When that is solved, repeat the drill:").command(context.shell.etcd_backup("drill", name));
     if drill.stage == Stage::Done || cluster.last_restore().and_then(Restore::done_at) >= Some(drill.started_at) {
-        let message = format!("No further drill of {name} begins by itself after that of {at}.{}", leftovers?);
+        let message = advice!("No further drill of {name} begins by itself after that of {at}.").then(leftovers?);
         return Some(Finding::warning(Kind::NotRestorable, message, next_step));
     }
     let why = drill.problem.as_ref().map(|problem| problem.text(event, context.shell));
-    let message = format!(
-        "{name} can't be restored, because its drill of {at} has failed:\n{}{}",
-        why.unwrap_or("It made no progress for two hours.".to_owned()),
-        leftovers.unwrap_or_default()
-    );
+    let message = advice!("{name} can't be restored, because its drill of {at} has failed:")
+        .then(why.unwrap_or("It made no progress for two hours.".into()))
+        .then(leftovers);
     Some(Finding::critical(Kind::NotRestorable, message, next_step).obstacle_if(true))
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::dlm::{ENABLED, our_schedule, pairs};
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, Tags, owner};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, create_tags, has_etcd_tag};
 use etcd_backup_core::dlm::SnapshotSchedule;
@@ -32,7 +33,7 @@ pub fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Find
             None => "It has none at all.".to_owned(),
         };
         let message = format!("{key} of {name} has no snapshot since the run of {}. {latest}", utc(context.due_run));
-        let next_step = format!("Take snapshots now:\n{}", context.shell.etcd_backup("backup", name));
+        let next_step = advice!("Take snapshots now:").command(context.shell.etcd_backup("backup", name));
         let finding = if key.is_main() { Finding::critical } else { Finding::warning };
         findings.push(finding(Kind::SnapshotMissing, message, next_step).of_volume(volumes[0]).with_cause("run"));
     }
@@ -58,7 +59,9 @@ pub fn with_effect<'a>(
 ) -> Finding {
     let members = volumes.into_iter().filter(|one| lacks_snapshot(context, one)).filter_map(|one| owner(&one.tags));
     if let Some((name, key)) = members.min_by_key(|(_, key)| !key.is_main()) {
-        finding.message += &format!(" So {key} of {name} has no snapshot since the run of {}.", utc(context.due_run));
+        finding.message = finding
+            .message
+            .and(format!("So {key} of {name} has no snapshot since the run of {}.", utc(context.due_run)));
         finding.severity = if key.is_main() { Severity::Critical } else { finding.severity };
     }
     finding
@@ -206,7 +209,7 @@ fn missing_tags<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapsh
 }
 
 /// How to add the missing tags. If the DLM policy doesn't add them, it comes first.
-fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> String {
+fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> Advice {
     let policy = context.account.adopted_policy();
     let mut schedules =
         context.schedules.iter().filter_map(|schedule| our_schedule(policy?.details.schedules(), schedule.name));
@@ -216,12 +219,13 @@ fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> String
         schedule.copy_tags() != Some(true) || !wanted.iter().all(|tag| added.contains(tag))
     });
     let by_tags = found.iter().map(|(_, one, tags)| (tags, one.id.as_str())).into_group_map().into_iter().sorted();
-    let commands = by_tags.map(|(tags, ids)| create_tags(context.shell, ids, tags)).join("\n");
+    let commands = by_tags.map(|(tags, ids)| create_tags(context.shell, ids, tags));
     if is_policy_wrong {
         let apply = context.shell.converge_and_apply();
-        return format!(
-            "The DLM policy doesn't add these tags. Correct it first:\n{apply}\nThen tag the snapshots:\n{commands}"
-        );
+        return advice!("The DLM policy doesn't add these tags. Correct it first:")
+            .command(apply)
+            .then("Then tag the snapshots:")
+            .commands(commands);
     }
-    format!("Tag the snapshots:\n{commands}")
+    advice!("Tag the snapshots:").commands(commands)
 }

@@ -1,5 +1,6 @@
 //! The checks of kops's state store.
 
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::state_store::{Risk, StateStoreWarning};
 use itertools::Itertools;
 
@@ -31,10 +32,10 @@ pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
         && let problems = cluster.store_problems(context.now)
         && problems.iter().any(|found| found.risk() != Risk::None)
     {
-        finding.next_step = format!(
-            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:\n{}",
-            context.shell.audit(Some(name))
-        );
+        finding.next_step = advice!(
+            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:"
+        )
+        .command(context.shell.audit(Some(name)));
     }
 }
 
@@ -46,7 +47,7 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
         Finding::critical(Kind::NotRestorable, message, "").with_cause("bucket")
     } else {
         let audit = context.shell.audit(Some(&cluster.name));
-        let next_step = format!("Replace no control-plane node until that is solved. Then check again:\n{audit}");
+        let next_step = advice!("Replace no control-plane node until that is solved. Then check again:").command(audit);
         Finding::critical(Kind::StateStoreUnsafe, message, next_step)
     };
     Some(finding.obstacle_if(true))
@@ -95,7 +96,8 @@ pub fn bucket_unversioned(context: &Context) -> Vec<Finding> {
              private keys for good."
         );
         let enable = context.shell.s3("s3api put-bucket-versioning").option("--bucket", bucket);
-        let next_step = format!("Enable versioning:\n{}", enable.words("--versioning-configuration Status=Enabled"));
+        let next_step =
+            advice!("Enable versioning:").command(enable.words("--versioning-configuration Status=Enabled"));
         let finding = Finding::warning(Kind::StateStoreUnsafe, message, next_step);
         let users = context
             .clusters

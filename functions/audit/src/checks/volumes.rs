@@ -1,5 +1,6 @@
 //! The checks of the volumes that exist.
 
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::{ETCD, Tags, is_findable, owner};
 use etcd_backup_core::cluster::{Volume, VolumeState, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
@@ -43,7 +44,7 @@ pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
         let message = format!("{} lacks the tag {tag}. A new control-plane node won't find it.", described(volume));
         let members = health.members(&key.etcd_cluster).iter().map(|one| &one.key.member).join(",");
         let command = create_tags(context.shell, [&volume.id], &[(tag, format!("{}/{members}", key.member))].into());
-        let next_step = format!("Add the tag again before anybody replaces a control-plane node:\n{command}");
+        let next_step = advice!("Add the tag again before anybody replaces a control-plane node:").command(command);
         Some(
             Finding::critical(Kind::VolumeTagWrong, message, next_step)
                 .of_volume(volume)
@@ -68,10 +69,10 @@ pub fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option
     );
     let snapshots =
         context.shell.aws("ec2 describe-snapshots").option("--filters", format!("Name=volume-id,Values={id}"));
-    let next_step = format!(
-        "If etcd runs on it, add its tags again before anybody replaces a node or runs kops. Its snapshots have them:\n{}",
-        snapshots.option("--query", "Snapshots[0].Tags")
-    );
+    let next_step = advice!(
+        "If etcd runs on it, add its tags again before anybody replaces a node or runs kops. Its snapshots have them:"
+    )
+    .command(snapshots.option("--query", "Snapshots[0].Tags"));
     Some(Finding::critical(Kind::VolumeTagWrong, message, next_step))
 }
 
@@ -86,7 +87,7 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
         attachment.instance
     );
     let keep = keep_volume(context.shell, attachment);
-    let next_step = format!("Keep the volume:\n{keep}");
+    let next_step = advice!("Keep the volume:").command(keep);
     Some(
         Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step)
             .with_cause(cause(volume, "attachment"))
@@ -115,11 +116,11 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
             described.join(", "),
             if has_stray { " as soon as somebody adds a missing tag" } else { "" }
         );
-        let mut next_step = "Keep the one with the right data, which is usually the attached one.".to_owned();
+        let mut next_step = advice!("Keep the one with the right data, which is usually the attached one.");
         for kept in volumes.iter().filter(|one| one.state != VolumeState::Error) {
             let others = volumes.iter().filter(|volume| volume.id != kept.id);
-            let mut commands = others.map(|volume| remove_from_cluster(context, volume));
-            next_step += &format!("\nTo keep {}:\n{}", kept.id, commands.join(" && "));
+            let command = others.map(|volume| remove_from_cluster(context, volume)).reduce(ShellCommand::and);
+            next_step = next_step.then(format!("To keep {}:", kept.id)).commands(command);
         }
         let finding = Finding::critical(Kind::VolumeDuplicated, message, next_step);
         findings.push(finding.of_member(key).with_cause(cause(volumes[0], "copy")).obstacle_if(!has_stray));
@@ -137,9 +138,9 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
     let next_step = match lost_target_tag(context, volume) {
         Some(tag) => {
             let command = create_tags(context.shell, [&volume.id], &[tag.clone()].into());
-            format!("Add the tag again:\n{command}")
+            advice!("Add the tag again:").command(command)
         }
-        None => "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".to_owned(),
+        None => "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".into(),
     };
     let finding = if context.is_unprepared() { Finding::warning } else { Finding::critical };
     Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause(cause(volume, "target")))

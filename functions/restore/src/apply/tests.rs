@@ -1,5 +1,6 @@
 //! Each case is the state of a restore as data, and the step that follows from it.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::tags::{NAME, Tags, UNUSED};
 use etcd_backup_core::cluster::{ControlPlaneNode, SnapshotState, Volume, VolumeState};
 use etcd_backup_core::error::AwsError;
@@ -316,9 +317,8 @@ fn status_of(state: &State) -> String {
         now: state.now,
         has_schedule: true,
     };
-    let mut status = report.of_restore(&record, &state.restore, None);
-    status.warnings.insert(0, status.progress.unwrap().what);
-    status.warnings.join("\n")
+    let status = report.of_restore(&record, &state.restore, None);
+    Advice::from(status.progress.unwrap().what).then(Advice::from_iter(status.warnings)).to_string()
 }
 
 #[test]

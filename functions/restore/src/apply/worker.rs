@@ -350,7 +350,7 @@ pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
         let drill = &status.restore_id;
         let backup = &status.backup.id;
         let passed = status.stage == Stage::Done;
-        let problem = status.problem.as_deref();
+        let problem = status.problem.map(String::from);
         return tracing::info!(%cluster, %drill, %backup, passed, seconds = status.seconds, problem, "drill ended");
     }
     let what = match (restore.stage, restore.healthy) {

@@ -1,8 +1,9 @@
 //! What people should do before, during and after a restore.
 
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
-use etcd_backup_core::format::{NO_KOPS, list, more};
+use etcd_backup_core::format::{NO_KOPS, list};
 use etcd_backup_core::ids::{BackupId, MAIN};
 use etcd_backup_core::restore::{Action, Drift, Event, MovedVolume, Plan, Restore, Stage, SurvivingData};
 use etcd_backup_core::shell::{Shell, ShellCommand};
@@ -14,8 +15,13 @@ pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
     Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell)
 }
 
+/// A sentence with that command. Beside a question that does the same, a person would hesitate between the two.
+fn offer_to_apply(sentence: &str, plan: &Plan, shell: &Shell) -> Advice {
+    if shell.will_apply { advice!("{sentence}.") } else { advice!("{sentence}:").command(apply(plan, shell)) }
+}
+
 /// The steps after a plan that can be applied.
-pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> {
+pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> {
     if let ClusterState::Deleted(deletion) = state {
         return vec![after_deletion(deletion, plan, shell)];
     }
@@ -25,21 +31,18 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> 
             ClusterState::InUse { .. } => "The etcd volumes still exist. To lose nothing",
             _ => "The volumes that are left may have newer data. To keep it",
         };
-        steps.push(format!(
-            "{why}, first take a backup, and then plan again:\n{}",
-            shell.etcd_backup("backup", plan.cluster())
-        ));
+        steps.push(
+            advice!("{why}, first take a backup, and then plan again:")
+                .command(shell.etcd_backup("backup", plan.cluster())),
+        );
     }
-    steps.push("Pause kops and Terraform until the restore has ended.".to_owned());
-    steps.push(format!(
-        "Apply this plan within an hour. All changes since the backup are lost:\n{}",
-        apply(plan, shell)
-    ));
+    steps.push("Pause kops and Terraform until the restore has ended.".into());
+    steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", plan, shell));
     steps
 }
 
 /// The steps for the latest restore of a record.
-pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<String> {
+pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<Advice> {
     if let Some(ClusterState::Deleted(deletion)) = state {
         return vec![after_deletion(deletion, &restore.plan, shell)];
     }
@@ -58,17 +61,19 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     };
     match restore.stage {
         Stage::Done | Stage::Cancelled | Stage::Replaced if needs_restore => {
-            vec![format!("Apply a new plan, unless somebody has done that. Until then, {NO_KOPS}:\n{new_plan}")]
+            vec![advice!("Apply a new plan, unless somebody has done that. Until then, {NO_KOPS}:").command(new_plan)]
         }
         // Another restore may have replaced its volumes since.
         Stage::Done if !is_in_use && matches!(state, Some(ClusterState::InUse { .. })) => Vec::new(),
         Stage::Done => after_restore(restore, shell),
         Stage::Cancelled if is_in_use => after_restore(restore, shell),
-        Stage::Cancelled => vec![format!("If you still want to restore the cluster, make a new plan:\n{new_plan}")],
+        Stage::Cancelled => {
+            vec![advice!("If you still want to restore the cluster, make a new plan:").command(new_plan)]
+        }
         Stage::Replaced => Vec::new(),
         _ if restore.cancelled.is_some() => Vec::new(),
         _ if is_in_use && restore.problem.is_none() => {
-            let mut steps = vec![format!("Resume the restore, so that it can finish. Until then, {NO_KOPS}.")];
+            let mut steps = vec![advice!("Resume the restore, so that it can finish. Until then, {NO_KOPS}.")];
             steps.extend(after_restore(restore, shell));
             steps
         }
@@ -76,16 +81,15 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     }
 }
 
-fn after_deletion(deletion: &Deletion, plan: &Plan, shell: &Shell) -> String {
-    format!("{}\n{}", deletion.next_step(plan.cluster(), shell), more("deleted-cluster"))
+fn after_deletion(deletion: &Deletion, plan: &Plan, shell: &Shell) -> Advice {
+    deletion.next_step(plan.cluster(), shell).topic("deleted-cluster")
 }
 
-fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<String> {
+fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<Advice> {
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
-    let mut steps = vec![format!("Until it is done, {NO_KOPS}.")];
+    let mut steps = vec![advice!("Until it is done, {NO_KOPS}.")];
     if restore.problem.is_some() {
-        let resume = apply(&restore.plan, shell);
-        steps.push(format!("Solve the problem within two hours. Then resume the restore:\n{resume}"));
+        steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", &restore.plan, shell));
     }
     let may_have_newer_data = match restore.stage {
         Stage::CreatingVolumes => matches!(state, Some(ClusterState::InUse { .. })),
@@ -93,38 +97,44 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         _ => false,
     };
     if may_have_newer_data && restore.problem.is_some() {
-        steps.push(format!(
-            "If the API server still works, resuming loses the changes since the backup. To keep them, first take a \
-             new backup, and then apply a new plan instead:\n{}",
-            command("backup")
-        ));
+        steps.push(
+            advice!(
+                "If the API server still works, resuming loses the changes since the backup. To keep them, first take \
+                 a new backup, and then apply a new plan instead:"
+            )
+            .command(command("backup")),
+        );
     } else if may_have_newer_data && state.is_some() {
-        steps.push("When it resumes, all changes since the backup are lost.".to_owned());
+        steps.push("When it resumes, all changes since the backup are lost.".into());
     }
     if !restore.has_touched_cluster {
-        steps.push(format!("To end it without changing the cluster:\n{}", command("cancel")));
+        steps.push(advice!("To end it without changing the cluster:").command(command("cancel")));
     }
     steps
 }
 
-fn after_restore(restore: &Restore, shell: &Shell) -> Vec<String> {
+fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
     let plan = &restore.plan;
     let cluster = restore.plan.cluster();
-    let mut steps =
-        vec!["Check that the control-plane nodes are ready:\nkubectl get nodes".to_owned(), terraform_step(restore)];
+    let mut steps = vec![
+        advice!("Check that the control-plane nodes are ready:").command(ShellCommand::new("kubectl get nodes")),
+        terraform_step(restore),
+    ];
     if plan.event.copy {
-        steps.push(format!(
-            "Replace the other nodes, because they ignore changes until etcd's revision is as high as before:\n{}",
-            ShellCommand::new("kops rolling-update cluster")
-                .option("--name", cluster)
-                .words("--instance-group-roles Node --cloudonly --node-interval 3m --force --yes")
-        ));
+        steps.push(
+            advice!("Replace the other nodes, because they ignore changes until etcd's revision is as high as before:")
+                .command(
+                    ShellCommand::new("kops rolling-update cluster")
+                        .option("--name", cluster)
+                        .words("--instance-group-roles Node --cloudonly --node-interval 3m --force --yes"),
+                ),
+        );
     }
     steps.extend(repairs(&restore.drift, shell));
     let members = plan.members.keys();
     let left_out = list(members.filter(|key| !restore.volumes.contains_key(key)));
     if !left_out.is_empty() {
-        steps.push(format!("If the cluster should have {left_out} again:\n{}", ShellCommand::kops_update(cluster)));
+        steps.push(advice!("If the cluster should have {left_out} again:").command(ShellCommand::kops_update(cluster)));
     }
     if restore.rollback.values().any(Option::is_some) {
         let back = Event {
@@ -132,45 +142,49 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<String> {
             copy: plan.event.copy,
             ..Event::new(Action::Plan, cluster)
         };
-        steps.push(format!("To go back to the state from before this restore:\n{}", back.command(shell)));
+        steps.push(advice!("To go back to the state from before this restore:").command(back.command(shell)));
     }
     steps
 }
 
 /// What to do about nodes and volumes that have changed since the backup.
-fn repairs(drift: &Drift, shell: &Shell) -> Vec<String> {
+fn repairs(drift: &Drift, shell: &Shell) -> Vec<Advice> {
     let unknown_nodes = &drift.unknown_nodes;
     let moved = &drift.moved_volumes;
     let created = &drift.created_volumes;
     let deleted = &drift.deleted_volumes;
     let mut steps = Vec::new();
     if !unknown_nodes.is_empty() {
-        let more = match unknown_nodes.total - unknown_nodes.items.len() {
-            0 => String::new(),
-            more => format!("\nThere are {more} more: all instances that kubectl get nodes doesn't list."),
-        };
-        steps.push(format!(
-            "These nodes were launched since the backup, so the cluster doesn't know them. Replace them, or restart \
-             their kubelet:\n{}{more}",
-            shell.terminate(&unknown_nodes.items)
-        ));
+        let more = unknown_nodes.total - unknown_nodes.items.len();
+        let more =
+            (more > 0).then(|| format!("There are {more} more: all instances that kubectl get nodes doesn't list."));
+        steps.push(
+            advice!(
+                "These nodes were launched since the backup, so the cluster doesn't know them. Replace them, or \
+                 restart their kubelet:"
+            )
+            .command(shell.terminate(&unknown_nodes.items))
+            .then(more),
+        );
     }
     if !moved.is_empty() {
-        steps.push(format!(
-            "These volumes of pods have moved since the backup. Detach them, so that Kubernetes attaches them \
-             again:\n{}",
-            moved.lines(|volume| detach(volume, shell))
-        ));
+        steps.push(
+            advice!(
+                "These volumes of pods have moved since the backup. Detach them, so that Kubernetes attaches them \
+                 again:"
+            )
+            .then(moved.lines(|volume| detach(volume, shell))),
+        );
     }
     if !deleted.is_empty() {
-        steps.push(format!(
+        steps.push(advice!(
             "These volumes of pods were deleted since the backup, so their pods can't start. Delete their claims, or \
              create the volumes again from snapshots:\n{}",
             deleted.lines(|(id, name)| format!("  {id} of the PersistentVolume {name}"))
         ));
     }
     if !created.is_empty() {
-        steps.push(format!(
+        steps.push(advice!(
             "These volumes of pods were created since the backup, so the cluster doesn't know them, and their claims \
              would get blank ones. To keep the data, first create a PersistentVolume for each:\n{}",
             created.lines(|(id, claim)| match claim {
@@ -183,19 +197,19 @@ fn repairs(drift: &Drift, shell: &Shell) -> Vec<String> {
 }
 
 /// The command that makes EC2 and Kubernetes forget the attachment of a volume.
-fn detach(volume: &MovedVolume, shell: &Shell) -> String {
+fn detach(volume: &MovedVolume, shell: &Shell) -> Advice {
     let in_ec2 = volume.instance.iter().map(|instance| shell.detach(&volume.id, instance));
     let delete = |name| ShellCommand::new("kubectl delete volumeattachment").arg(name);
     let in_kubernetes = volume.attachment.iter().map(delete);
     match in_ec2.chain(in_kubernetes).reduce(ShellCommand::and) {
-        Some(command) => command.to_string(),
-        None => format!("  {} is detached already", volume.id),
+        Some(command) => command.into(),
+        None => advice!("  {} is detached already", volume.id),
     }
 }
 
 /// Without this step, `terraform apply` would move the tags from the new volumes back to the old ones.
-fn terraform_step(restore: &Restore) -> String {
-    let mut text = "If Terraform manages the etcd volumes, import these before its next apply:".to_owned();
+fn terraform_step(restore: &Restore) -> Advice {
+    let mut step = advice!("If Terraform manages the etcd volumes, import these before its next apply:");
     for key in restore.plan.members.keys() {
         let name = volume_name(restore.plan.cluster(), key).replace('.', "-");
         // Names in Terraform can't begin with a digit, so kops adds a prefix.
@@ -207,7 +221,7 @@ fn terraform_step(restore: &Restore) -> String {
             // `state rm` fails if a refresh has already dropped the lost volume from the state.
             command = command.then(ShellCommand::new("terraform import").arg(&address).arg(id));
         }
-        text += &format!("\n{command}");
+        step = step.command(command);
     }
-    text
+    step
 }

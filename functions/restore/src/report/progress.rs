@@ -1,7 +1,8 @@
 //! Says what a running restore is doing, and what to look at if it makes no progress.
 
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::format::{count, list, more, utc};
+use etcd_backup_core::format::{count, list, utc};
 use etcd_backup_core::restore::{Progress, Restore, Step, Wait};
 use etcd_backup_core::shell::Shell;
 use itertools::Itertools;
@@ -83,7 +84,7 @@ fn node_count(restore: &Restore) -> usize {
 }
 
 /// A warning that says why a running restore makes no progress. `has_schedule` is false if it runs in the command.
-pub fn delay(restore: &Restore, shell: &Shell, has_schedule: bool, now: Timestamp) -> Option<String> {
+pub fn delay(restore: &Restore, shell: &Shell, has_schedule: bool, now: Timestamp) -> Option<Advice> {
     let waits = matches!(restore.step, Some(Step::Wait(_)));
     let is_slow = waits && now >= restore.progressed_at + WAIT_IS_LONG || now >= restore.stage_began_at + STAGE_IS_LONG;
     let outage = restore.outage.as_ref().filter(|_| is_slow);
@@ -91,32 +92,30 @@ pub fn delay(restore: &Restore, shell: &Shell, has_schedule: bool, now: Timestam
         // Each attempt has another request ID, which is in the log. Without it, the warning stays the same.
         let error = AwsError { request_id: None, ..error.clone() };
         let what = if error.code.is_some() { "refused" } else { "not answered" };
-        return Some(format!(
-            "Since {}, AWS has {what} this: {error}\nIt is tried again.\n{}",
-            utc(*since),
-            more("AwsError")
-        ));
+        return Some(
+            advice!("Since {}, AWS has {what} this: {error}\nIt is tried again.", utc(*since)).topic("AwsError"),
+        );
     }
-    let advice = match &restore.step {
-        Some(Step::Wait(Wait::Snapshots(_) | Wait::Volumes(_))) => "Look at the AWS Health Dashboard.".to_owned(),
+    let advice: Advice = match &restore.step {
+        Some(Step::Wait(Wait::Snapshots(_) | Wait::Volumes(_))) => "Look at the AWS Health Dashboard.".into(),
         Some(Step::Wait(Wait::Termination(nodes))) => {
             let force = shell.aws("ec2 terminate-instances").words("--force");
-            format!("To speed it up:\n{}", force.list("--instance-ids", nodes))
+            advice!("To speed it up:").command(force.list("--instance-ids", nodes))
         }
-        Some(Step::Wait(Wait::Attachment(_))) if !restore.empty_groups.is_empty() => format!(
-            "These autoscaling groups have no control-plane node. See why they launch none:\n{}",
-            restore.empty_groups.lines(|name| shell.scaling_activities().option("--auto-scaling-group-name", name))
-        ),
-        Some(Step::Wait(_)) => "Read /var/log/etcd.log on a new control-plane node.".to_owned(),
+        Some(Step::Wait(Wait::Attachment(_))) if !restore.empty_groups.is_empty() => advice!(
+            "These autoscaling groups have no control-plane node. See why they launch none:"
+        )
+        .then(restore.empty_groups.lines(|name| shell.scaling_activities().option("--auto-scaling-group-name", name))),
+        Some(Step::Wait(_)) => "Read /var/log/etcd.log on a new control-plane node.".into(),
         None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) if has_schedule => {
             "If the progress begins anew every 15 minutes, the database is too large for Lambda. Then make a new plan \
              with --local."
-                .to_owned()
+                .into()
         }
         None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) => {
-            "A large database or a slow connection needs this time.".to_owned()
+            "A large database or a slow connection needs this time.".into()
         }
-        Some(_) => "EC2 doesn't show a change. See in CloudTrail whether another program undoes it.".to_owned(),
+        Some(_) => "EC2 doesn't show a change. See in CloudTrail whether another program undoes it.".into(),
     };
-    is_slow.then(|| format!("This takes unusually long. {advice}\n{}", more("lost-cluster")))
+    is_slow.then(|| advice!("This takes unusually long.").and(advice).topic("lost-cluster"))
 }

@@ -72,7 +72,7 @@ pub fn of_restore(
     if let Some(state) = state {
         headline += &format!(" {}", cluster_after(restore, state, report.now));
     }
-    if let Some(resume) = resume {
+    if let Some(resume) = resume.filter(|_| !report.shell.will_apply) {
         headline += &format!("\nTo resume it:\n{resume}");
     }
     format!("{}\n{}", headline.trim_end(), table(&rows))

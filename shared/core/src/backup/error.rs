@@ -7,11 +7,12 @@ use serde::{Deserialize, Serialize};
 use super::Unusable;
 use super::selector::{Request, Selector};
 use super::warning::Doubtful;
+use crate::advice::{Advice, advice};
 use crate::cluster::SnapshotState::{Archived, Completed, Pending};
 use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification};
 use crate::cluster::{Snapshot, create_tags};
 use crate::error::{AwsError, Error, ErrorKind};
-use crate::format::{Truncated, more, sanitize, utc};
+use crate::format::{Truncated, sanitize, utc};
 use crate::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, Unchecked, in_other_region};
@@ -61,7 +62,7 @@ impl BackupError {
             _ => None,
         };
         let kind = self.kind();
-        Error { kind, message: format!("{}\n{}", self.text(request), more(kind.into())), aws_code }
+        Error { kind, message: self.text(request).topic(kind.into()), aws_code }
     }
 
     pub fn kind(&self) -> ErrorKind {
@@ -86,59 +87,60 @@ impl BackupError {
         matches!(self, Self::NoBackup(why) if why.has_unreadable)
     }
 
-    /// What is wrong, and what to do. Commands are on lines of their own.
-    pub fn text(&self, request: &Request) -> String {
+    /// What is wrong, and what to do.
+    pub fn text(&self, request: &Request) -> Advice {
         let Request { cluster, shell, .. } = *request;
         match self {
-            Self::Aws(error) => error.text(),
-            Self::UnknownRestore(id) => format!(
+            Self::Aws(error) => error.text().into(),
+            Self::UnknownRestore(id) => advice!(
                 "{cluster} has no snapshots that the restore {id} has taken, and no record of it. To see the latest \
-                 restore:\n{}",
-                shell.etcd_backup("status", cluster)
-            ),
+                 restore:"
+            )
+            .command(shell.etcd_backup("status", cluster)),
             Self::ClusterNotFound(others, deletion) => not_found_text(others, deletion, request),
             Self::NoBackup(why) => why.text(request),
-            Self::Doubtful(doubtful) => format!(
-                "{}{}\nTo use the newest backup all the same:\n{}",
-                doubtful.text(request),
-                if doubtful.earlier.is_none() { " There is no good backup of the earlier cluster." } else { "" },
-                request.with_backup(&doubtful.backup.id)
-            ),
-            Self::UnknownBackup(id, failure) => format!(
-                "backup: {cluster} has no backup {id}, or this account may not use it. To see all backups:\n{}{}",
-                shell.etcd_backup("list", cluster),
-                state_store_note(failure.as_deref())
-            ),
-            Self::SnapshotPending(id) => format!("EC2 is still writing the snapshot {id}. Try again in a few minutes."),
-            Self::SnapshotArchived(id) => format!(
-                "backup: {id} has failed or is archived. If it is archived, restore it first:\n{}",
-                unarchive(id, shell)
-            ),
-            Self::SnapshotUntagged(id) => format!(
-                "backup: {id} may only be read if a tag names its cluster. Add the tag, and try again:\n{}",
-                create_tags(shell, [id], &Tags::from([(CLUSTER.to_owned(), cluster.to_string())]))
-            ),
-            Self::SnapshotOfOtherCluster(id) => format!(
+            Self::Doubtful(doubtful) => doubtful
+                .text(request)
+                .and(doubtful.earlier.is_none().then_some("There is no good backup of the earlier cluster."))
+                .then("To use the newest backup all the same:")
+                .command(request.with_backup(&doubtful.backup.id)),
+            Self::UnknownBackup(id, failure) => {
+                advice!("backup: {cluster} has no backup {id}, or this account may not use it. To see all backups:")
+                    .command(shell.etcd_backup("list", cluster))
+                    .then(failure.as_deref().map(state_store_note))
+            }
+            Self::SnapshotPending(id) => advice!("EC2 is still writing the snapshot {id}. Try again in a few minutes."),
+            Self::SnapshotArchived(id) => {
+                advice!("backup: {id} has failed or is archived. If it is archived, restore it first:")
+                    .command(unarchive(id, shell))
+            }
+            Self::SnapshotUntagged(id) => {
+                advice!("backup: {id} may only be read if a tag names its cluster. Add the tag, and try again:")
+                    .command(create_tags(shell, [id], &Tags::from([(CLUSTER.to_owned(), cluster.to_string())])))
+            }
+            Self::SnapshotOfOtherCluster(id) => advice!(
                 "backup: {id} belongs to another cluster. To use its data, copy it, and try again with the id of the \
-                 copy:\n{}",
+                 copy:"
+            )
+            .command(
                 shell
                     .aws("ec2 copy-snapshot")
                     .option("--source-region", &shell.region)
                     .option("--source-snapshot-id", id)
-                    .option("--tag-specifications", cluster_tag_specification(cluster))
+                    .option("--tag-specifications", cluster_tag_specification(cluster)),
             ),
-            Self::NoRollback(id) => format!(
+            Self::NoRollback(id) => advice!(
                 "The restore {id} can't be rolled back, because it has taken no snapshots of old volumes. To see all \
-                 backups:\n{}",
-                shell.etcd_backup("list", cluster)
-            ),
+                 backups:"
+            )
+            .command(shell.etcd_backup("list", cluster)),
             Self::DiskTooSmall(disk) => disk.text(request),
-            Self::DiskFailed(reason) => format!("A temporary file can't be written or read: {}", sanitize(reason)),
+            Self::DiskFailed(reason) => advice!("A temporary file can't be written or read: {}", sanitize(reason)),
         }
     }
 }
 
-fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, request: &Request) -> String {
+fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, request: &Request) -> Advice {
     let Request { cluster, shell, .. } = *request;
     if let Some(region) = deletion.other_region() {
         return in_other_region(cluster, region, shell, |shell| Request { shell, ..request.clone() }.again());
@@ -150,7 +152,7 @@ fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, requ
     };
     let similar = others.items.iter().filter(is_similar).join(" or ");
     if !similar.is_empty() {
-        return format!("{what} Did you mean {similar}?");
+        return advice!("{what} Did you mean {similar}?");
     }
     let mut text = format!("{what} Check the name, the Region and the account.");
     match &deletion.files {
@@ -163,7 +165,7 @@ fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, requ
     if !others.is_empty() {
         text += &format!(" These clusters exist:\n{}", others.lines(|name| format!("  {name}")));
     }
-    text
+    text.into()
 }
 
 /// The command that brings a snapshot back from the archive.
@@ -215,21 +217,17 @@ impl NoBackup {
         }
     }
 
-    pub(super) fn text(&self, request: &Request) -> String {
-        let mut lines = vec![self.first_line(request) + &state_store_note(self.state_store_failure.as_ref())];
-        if !self.unusable.is_empty() {
-            lines.push(self.unusable.to_string());
-        }
-        if self.lacks_state_store && !self.is_named {
-            lines.push(Unchecked::StateStore.to_string());
-        }
-        lines.extend(self.state_store_warnings.iter().map(|warning| warning.text(request.shell)));
-        lines.extend(self.next_step(request));
-        lines.join("\n")
+    pub(super) fn text(&self, request: &Request) -> Advice {
+        Advice::from(self.first_line(request))
+            .then(self.state_store_failure.as_ref().map(state_store_note))
+            .then(self.unusable.to_string())
+            .then((self.lacks_state_store && !self.is_named).then(|| Unchecked::StateStore.to_string()))
+            .then(Advice::from_iter(self.state_store_warnings.iter().map(|warning| warning.text(request.shell))))
+            .then(self.next_step(request))
     }
 
     /// `None` if the reason why a backup can't be read is what a person must solve.
-    fn next_step(&self, request: &Request) -> Option<String> {
+    fn next_step(&self, request: &Request) -> Option<Advice> {
         let command = |name| request.shell.etcd_backup(name, request.cluster);
         let set_aside = self.set_aside.text(request);
         if set_aside.is_some() || self.has_unreadable {
@@ -237,17 +235,17 @@ impl NoBackup {
         }
         Some(match request.selector {
             Selector::Latest if self.has_volumes => {
-                format!("The etcd volumes still exist. To take a backup of them:\n{}", command("backup"))
+                advice!("The etcd volumes still exist. To take a backup of them:").command(command("backup"))
             }
-            Selector::Latest => "Look for snapshots in other Regions and accounts, and in the Recycle Bin.".to_owned(),
-            _ => format!("To see all backups:\n{}", command("list")),
+            Selector::Latest => "Look for snapshots in other Regions and accounts, and in the Recycle Bin.".into(),
+            _ => advice!("To see all backups:").command(command("list")),
         })
     }
 }
 
-/// A line for the end of a message if the state store can't be read. Otherwise it is empty.
-pub fn state_store_note(failure: Option<&AwsError>) -> String {
-    failure.map_or_else(String::new, |error| format!("\nThe backups of kops can't be read, because {error}"))
+/// A line for the end of a message if the state store can't be read.
+pub fn state_store_note(error: &AwsError) -> String {
+    format!("The backups of kops can't be read, because {error}")
 }
 
 /// The snapshots of `main` that no plan takes by itself, newest first.
@@ -277,27 +275,27 @@ impl SetAside {
     }
 
     /// Names them, with the commands for the newest ones. `None` if there are none.
-    pub fn text(&self, request: &Request) -> Option<String> {
+    pub fn text(&self, request: &Request) -> Option<Advice> {
         let line = |(at, id): &(Timestamp, SnapshotId)| format!("  {}  {id}", utc(*at));
         let plan = |id: &SnapshotId| request.with_backup(&BackupId::Snapshot(id.clone()));
         let copies = self.copies.items.first().map(|(_, id)| {
-            format!(
+            advice!(
                 "These snapshots are copies. One is only used if you name it, because its data is older than its \
-                 time:\n{}\nTo use the first one:\n{}",
-                self.copies.lines(line),
-                plan(id)
+                 time:\n{}\nTo use the first one:",
+                self.copies.lines(line)
             )
+            .command(plan(id))
         });
         let archived = self.archived.items.first().map(|(_, id)| {
-            format!(
-                "These snapshots are archived:\n{}\nBring the first one back, which can take 72 hours:\n{}\nThen use \
-                 it:\n{}",
-                self.archived.lines(line),
-                unarchive(id, request.shell),
-                plan(id)
+            advice!(
+                "These snapshots are archived:\n{}\nBring the first one back, which can take 72 hours:",
+                self.archived.lines(line)
             )
+            .command(unarchive(id, request.shell))
+            .then("Then use it:")
+            .command(plan(id))
         });
-        copies.into_iter().chain(archived).reduce(|a, b| format!("{a}\n{b}"))
+        copies.into_iter().chain(archived).reduce(Advice::then)
     }
 }
 
@@ -313,7 +311,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    pub(super) fn text(&self, request: &Request) -> String {
+    pub(super) fn text(&self, request: &Request) -> Advice {
         let what = match self.bytes {
             Some((needed, room)) => format!(
                 "The restore needs {} MiB for temporary files, for the backup and a new database, but there is only \
@@ -324,15 +322,13 @@ impl SmallDisk {
             None => "The database of etcd doesn't fit on the disk for temporary files".to_owned(),
         };
         if let Some(folder) = &self.local_folder {
-            return format!(
+            return advice!(
                 "{what} in {}. Make room there, or set TMPDIR to a folder on a larger disk, and try again.",
                 sanitize(folder)
             );
         }
         let local = Shell { is_local: true, state: self.state_store.clone(), ..request.shell.clone() };
-        format!(
-            "{what} in Lambda. Restore with --local instead, on a computer that has room for the database twice:\n{}",
-            Request { shell: &local, ..request.clone() }.again()
-        )
+        advice!("{what} in Lambda. Restore with --local instead, on a computer that has room for the database twice:")
+            .command(Request { shell: &local, ..request.clone() }.again())
     }
 }

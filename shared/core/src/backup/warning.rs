@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::Request;
 use super::{Backup, Fault, Unusable};
-use crate::format::{Truncated, list, more};
+use crate::advice::{Advice, advice};
+use crate::format::{Truncated, list};
 use crate::ids::{BackupId, ClusterName};
 use crate::shell::Shell;
 
@@ -29,48 +30,46 @@ impl BackupWarning {
         matches!(self, Self::NoReplay(..) | Self::ReplayEndsEarly(_))
     }
 
-    /// The warning for people. Commands are on lines of their own.
-    pub fn text(&self, request: &Request) -> String {
+    /// The warning for people.
+    pub fn text(&self, request: &Request) -> Advice {
         let Request { cluster, shell, .. } = *request;
         match self {
-            Self::Doubtful(doubtful) => format!("{}\n{}", doubtful.text(request), more("BackupDoubtful")),
+            Self::Doubtful(doubtful) => doubtful.text(request).topic("BackupDoubtful"),
             Self::PassedOver(at, unusable) => {
-                format!("The backup of {at} is used, because newer ones can't be:\n{unusable}")
+                advice!("The backup of {at} is used, because newer ones can't be:\n{unusable}")
             }
-            Self::OlderUnreadable(unusable) => format!(
+            Self::OlderUnreadable(unusable) => advice!(
                 "Check the contents. etcd may have lost its data before this backup, and older ones can't be \
                  read:\n{unusable}"
             ),
-            Self::NoReplay(at, why) => format!(
-                "The backup of {at} is used, which is the newest one before that time. {}",
-                why.text(cluster, shell)
-            ),
-            Self::ReplayEndsEarly(at) => format!(
+            Self::NoReplay(at, why) => advice!("The backup of {at} is used, which is the newest one before that time.")
+                .and(why.text(cluster, shell)),
+            Self::ReplayEndsEarly(at) => advice!(
                 "This is the state of {at}, because etcd's log has no later change that is proven to be from before \
                  the time that you named."
             ),
-            Self::Faulty(fault) => format!(
+            Self::Faulty(fault) => advice!(
                 "The backup is faulty, because {fault}. The API server may fail to list objects after the restore. To \
-                 choose another backup:\n{}",
-                shell.etcd_backup("list", cluster)
-            ),
-            Self::FromFuture(ids) => format!(
+                 choose another backup:"
+            )
+            .command(shell.etcd_backup("list", cluster)),
+            Self::FromFuture(ids) => advice!(
                 "These backups are ignored, because their time is in the future. Check the clocks of the control-plane \
                  nodes:\n{}",
                 ids.lines(BackupId::to_string)
             ),
-            Self::OtherEncryptionKeys(names) => format!(
-                "The backup has objects that are encrypted with the key {}, which the newest backup doesn't use. Before \
-                 you restore, check that the API server still has that key, or it never gets ready.\n{}",
-                list(names),
-                more("kms")
-            ),
-            Self::EncryptionKeysUnchecked(names) => format!(
+            Self::OtherEncryptionKeys(names) => advice!(
+                "The backup has objects that are encrypted with the key {}, which the newest backup doesn't use. \
+                 Before you restore, check that the API server still has that key, or it never gets ready.",
+                list(names)
+            )
+            .topic("kms"),
+            Self::EncryptionKeysUnchecked(names) => advice!(
                 "Check that the API server still has the encryption key {}, which this backup needs. The newest backup \
-                 would show that, but it doesn't fit on the disk.\n{}",
-                list(names),
-                more("kms")
-            ),
+                 would show that, but it doesn't fit on the disk.",
+                list(names)
+            )
+            .topic("kms"),
         }
     }
 }
@@ -100,18 +99,18 @@ pub enum NoReplay {
 
 impl NoReplay {
     /// One or more sentences.
-    pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> String {
+    pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> Advice {
         match self {
-            Self::OnlyOnVolumes => format!(
+            Self::OnlyOnVolumes => advice!(
                 "No snapshot has etcd's log of that time yet. A large cluster only keeps its log for an hour, so take \
-                 one now, and try again:\n{}",
-                shell.etcd_backup("backup", cluster)
-            ),
-            Self::NoSnapshot => "There is no later snapshot, and only snapshots have etcd's log.".to_owned(),
+                 one now, and try again:"
+            )
+            .command(shell.etcd_backup("backup", cluster)),
+            Self::NoSnapshot => "There is no later snapshot, and only snapshots have etcd's log.".into(),
             Self::Pending(id) => {
-                format!("EC2 is still writing the snapshot {id}, which has etcd's log. Try again in a few minutes.")
+                advice!("EC2 is still writing the snapshot {id}, which has etcd's log. Try again in a few minutes.")
             }
-            Self::Failed(failures) => format!(
+            Self::Failed(failures) => advice!(
                 "etcd's log can't be replayed from any later snapshot:\n{}",
                 failures.lines(|(id, reason)| format!("{id}: {reason}"))
             ),
@@ -121,26 +120,26 @@ impl NoReplay {
 
 impl Doubtful {
     /// Says what has probably happened, and how to restore the earlier cluster.
-    pub fn text(&self, request: &Request) -> String {
+    pub fn text(&self, request: &Request) -> Advice {
         if self.is_rival
             && let Some(other) = &self.earlier
         {
-            return format!(
-                "The backups {} and {} belong to different Kubernetes clusters. To use the second one:\n{}",
+            return advice!(
+                "The backups {} and {} belong to different Kubernetes clusters. To use the second one:",
                 self.backup.id,
-                other.id,
-                request.with_backup(&other.id)
-            );
+                other.id
+            )
+            .command(request.with_backup(&other.id));
         }
         let instead = self.earlier.as_ref().map(|Backup { at, id, .. }| {
             let command = request.with_backup(id);
-            format!(" To use the last backup of the earlier cluster, from {at}:\n{command}")
+            advice!("To use the last backup of the earlier cluster, from {at}:").command(command)
         });
-        format!(
+        advice!(
             "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data \
-             and began anew.{}",
-            self.backup.at,
-            instead.unwrap_or_default()
+             and began anew.",
+            self.backup.at
         )
+        .and(instead)
     }
 }

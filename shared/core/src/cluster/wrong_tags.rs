@@ -12,6 +12,7 @@ use super::tags::{
     CLUSTER, CLUSTER_OWNED, ETCD, Membership, NAME, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, UnclearTags, owner,
     parse_members, volume_name,
 };
+use crate::advice::{Advice, advice};
 use crate::format::sanitize;
 use crate::ids::VolumeId;
 use crate::shell::{Shell, ShellCommand};
@@ -66,13 +67,13 @@ impl WrongTags {
     }
 
     /// What to do. Its command corrects these tags and no others.
-    pub fn next_step(&self, id: &VolumeId, shell: &Shell) -> String {
+    pub fn next_step(&self, id: &VolumeId, shell: &Shell) -> Advice {
         let Self::Correctable { right, foreign, .. } = self else {
-            return format!("Correct the tags of {id}. Compare them with those of the other etcd volumes.");
+            return advice!("Correct the tags of {id}. Compare them with those of the other etcd volumes.");
         };
         let create = (!right.is_empty()).then(|| create_tags(shell, [id], right));
         let delete = (!foreign.is_empty()).then(|| delete_tags(shell, [id], foreign));
-        format!("Correct the volume's tags:\n{}", create.into_iter().chain(delete).join(" && "))
+        advice!("Correct the volume's tags:").commands(create.into_iter().chain(delete).reduce(ShellCommand::and))
     }
 }
 

@@ -7,6 +7,7 @@ use super::event::Event;
 use super::plan::Plan;
 use super::problem::Problem;
 use super::warning::Warning;
+use crate::advice::Advice;
 use crate::backup::{Backup, BackupMetadata};
 use crate::ids::SnapshotId;
 use crate::shell::Shell;
@@ -30,7 +31,7 @@ impl Check {
     }
 
     /// Why it hasn't passed, in the words of the plan.
-    pub fn problem(&self, shell: &Shell) -> Option<String> {
+    pub fn problem(&self, shell: &Shell) -> Option<Advice> {
         match &self.outcome {
             Ok(_) => self.unusable_key().map(|warning| warning.text(&self.event, shell)),
             Err(problem) => Some(problem.text(&self.event, shell)),

@@ -156,25 +156,27 @@ impl Event {
         shell.with_place(self.words())
     }
 
+    #[deny(unused_variables, reason = "a command without one of the fields would do something else")]
     fn words(&self) -> ShellCommand {
-        let name = match self.action {
+        let Self { cluster, action, at, backup, copy, zones, kms_key_id, restore_id, all } = self.clone();
+        let name = match action {
             Action::Plan => "restore",
             Action::Check => "audit",
             action => action.into(),
         };
-        let mut command = ShellCommand::new("etcd-backup").words(name).arg(&self.cluster);
-        for (member, zone) in &self.zones {
+        let mut command = ShellCommand::new("etcd-backup").words(name).arg(cluster);
+        for (member, zone) in zones {
             command = command.option("--zone", format!("{member}={zone}"));
         }
         command
-            .optional("--at", self.at)
-            .optional("--backup", self.backup.as_ref())
-            .flag("--copy", self.copy)
-            .optional("--kms-key", self.kms_key_id.as_ref())
-            .optional("--id", self.restore_id.as_ref())
-            .flag("--all", self.all)
-            .flag("--dry-run", self.action == Action::Plan)
-            .flag("--yes", self.action == Action::Restore && self.restore_id.is_some())
+            .optional("--at", at)
+            .optional("--backup", backup)
+            .flag("--copy", copy)
+            .optional("--kms-key", kms_key_id)
+            .optional("--id", restore_id.as_ref())
+            .flag("--all", all)
+            .flag("--dry-run", action == Action::Plan)
+            .flag("--yes", action == Action::Restore && restore_id.is_some())
     }
 
     /// Whether it asks for the newest backup, and not for a certain one.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::advice::{Advice, advice};
 use crate::cluster::{WrongTags, delete_tags};
 use crate::format::{list, sanitize};
 use crate::ids::{InstanceId, MemberKey, VolumeId};
@@ -41,53 +42,57 @@ pub enum Obstacle {
 }
 
 impl Duplicate {
-    pub(super) fn text(&self, shell: &Shell) -> String {
+    pub(super) fn text(&self, shell: &Shell) -> Advice {
         match self {
             Self::Second { id, key, tags, node } => {
                 let mut command = delete_tags(shell, [id], tags);
                 if let Some(node) = node {
                     command = command.and(shell.terminate([node]));
                 }
-                format!(
+                advice!(
                     "{id}: a second volume of {key}. This command removes the tags by which the cluster finds it, and \
-                     deletes no data:\n{command}"
+                     deletes no data:"
                 )
+                .command(command)
             }
-            Self::Mistagged(id, Some(wrong)) => format!("{id}: {}. {}", wrong.problem(), wrong.next_step(id, shell)),
-            Self::Mistagged(id, None) => format!("{id}: its tags contradict each other."),
+            Self::Mistagged(id, Some(wrong)) => advice!("{id}: {}.", wrong.problem()).and(wrong.next_step(id, shell)),
+            Self::Mistagged(id, None) => advice!("{id}: its tags contradict each other."),
         }
     }
 }
 
 impl Obstacle {
-    pub(super) fn text(&self, shell: &Shell) -> String {
+    pub(super) fn text(&self, shell: &Shell) -> Advice {
         match self {
             Self::NoGroup => "There is no autoscaling group that launches control-plane nodes. Create it with kops, \
                  and try again."
-                .to_owned(),
-            Self::Protected(id) => format!(
-                "The control-plane node {id} is protected against termination. Remove the protection:\n{}",
-                shell
-                    .aws("ec2 modify-instance-attribute")
-                    .option("--instance-id", id)
-                    .words("--no-disable-api-termination")
-            ),
-            Self::WithoutGroup(id) => format!(
+                .into(),
+            Self::Protected(id) => {
+                advice!("The control-plane node {id} is protected against termination. Remove the protection:").command(
+                    shell
+                        .aws("ec2 modify-instance-attribute")
+                        .option("--instance-id", id)
+                        .words("--no-disable-api-termination"),
+                )
+            }
+            Self::WithoutGroup(id) => advice!(
                 "The control-plane node {id} isn't in an autoscaling group, so nothing would replace it. If the \
-                 cluster doesn't need it, terminate it:\n{}",
-                shell.terminate([id])
-            ),
-            Self::Suspended(group, processes) => format!(
+                 cluster doesn't need it, terminate it:"
+            )
+            .command(shell.terminate([id])),
+            Self::Suspended(group, processes) => advice!(
                 "The autoscaling group {} replaces no control-plane nodes, because these processes are suspended: {}. \
-                 Resume them:\n{}",
+                 Resume them:",
                 sanitize(group),
-                list(processes),
+                list(processes)
+            )
+            .command(
                 shell
                     .aws("autoscaling resume-processes")
                     .option("--auto-scaling-group-name", group)
-                    .list("--scaling-processes", processes)
+                    .list("--scaling-processes", processes),
             ),
-            Self::ImageMissing(group, image) => format!(
+            Self::ImageMissing(group, image) => advice!(
                 "The autoscaling group {} can't launch a node, because its image {} is no longer available. Give its \
                  instance group another image.",
                 sanitize(group),
@@ -95,7 +100,7 @@ impl Obstacle {
             ),
             Self::Forbidden => "etcd-backup may not terminate the control-plane nodes. Allow ec2:TerminateInstances, \
                  and try again."
-                .to_owned(),
+                .into(),
         }
     }
 }

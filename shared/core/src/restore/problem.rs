@@ -9,10 +9,11 @@ use super::event::{Action, Event};
 use super::obstacle::{Duplicate, Obstacle};
 use super::record::ENTRIES_MAX;
 use super::warning::other_key;
+use crate::advice::{Advice, advice};
 use crate::backup::{BackupError, Unusable};
 use crate::cluster::{Attachment, keep_volume};
 use crate::error::{AwsError, Error, ErrorKind};
-use crate::format::{Truncated, list, more, sanitize};
+use crate::format::{Truncated, list, sanitize};
 use crate::ids::{InstanceId, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::{Deletion, Files, StateStoreError, in_other_region};
@@ -115,17 +116,17 @@ impl Problem {
         let aws_code = self.aws_error().and_then(|error| error.code.clone());
         let mut message = self.text(event, shell);
         if matches!(event.action, Action::Plan | Action::List | Action::Drill) {
-            message.extend(shell.offer_local(|shell| event.command(shell)).map(|offer| format!("\n{offer}")));
+            message = message.then(shell.offer_local(|shell| event.command(shell)));
         }
-        Error { kind: self.kind(), message: format!("{message}\n{}", self.more()), aws_code }
+        Error { kind: self.kind(), message: message.topic(self.topic()), aws_code }
     }
 
-    /// The last line of a message about it, which names a topic.
-    pub fn more(&self) -> String {
+    /// The topic of `etcd-backup explain` that has more about it.
+    pub fn topic(&self) -> &'static str {
         match self {
-            Self::Deleted(deletion) if deletion.other_region().is_none() => more("deleted-cluster"),
-            Self::StateStore(StateStoreError::NoPrivateKeys(_)) => more("deleted-cluster"),
-            _ => more(self.kind().into()),
+            Self::Deleted(deletion) if deletion.other_region().is_none() => "deleted-cluster",
+            Self::StateStore(StateStoreError::NoPrivateKeys(_)) => "deleted-cluster",
+            _ => self.kind().into(),
         }
     }
 
@@ -151,20 +152,20 @@ impl Problem {
         }
     }
 
-    /// What is wrong, and the next step. `event` has the options of the plan. Commands are on lines of their own.
+    /// What is wrong, and the next step. `event` has the options of the plan.
     ///
     /// A command that this offers never begins a restore.
-    pub fn text(&self, event: &Event, shell: &Shell) -> String {
+    pub fn text(&self, event: &Event, shell: &Shell) -> Advice {
         let (asked, event) = (event, &event.as_plan());
         let cluster = &event.cluster;
         match self {
             Self::WriteRefused(error) | Self::CreationRefused(error) if names_key(error) => {
-                format!("{error}\n{}", other_key(event, shell))
+                advice!("{error}").then(other_key(event, shell))
             }
-            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.text(),
+            Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.text().into(),
             Self::Records(error) => error.message.clone(),
             Self::Backup(error) if error.is_unreadable() => {
-                format!("{}\n{}", error.text(&event.request(shell)), offer_copy(event, shell))
+                error.text(&event.request(shell)).then(offer_copy(event, shell))
             }
             Self::Backup(error) => error.text(&event.request(shell)),
             Self::StateStore(error) => error.text(cluster, shell),
@@ -173,115 +174,110 @@ impl Problem {
                     let again = if asked.action == Action::Restore { event } else { asked };
                     in_other_region(cluster, region, shell, |there| again.command(there))
                 }
-                None => {
-                    format!(
-                        "{cluster} can't be restored yet. {}\n{}",
-                        deletion.text(),
-                        deletion.next_step(cluster, shell)
-                    )
-                }
+                None => advice!("{cluster} can't be restored yet. {}", deletion.text())
+                    .then(deletion.next_step(cluster, shell)),
             },
-            Self::TooFewCopies(keys) => format!(
-                "There is no snapshot of {}{}, so etcd can't start from copies. To see the backups:\n{}",
+            Self::TooFewCopies(keys) => advice!(
+                "There is no snapshot of {}{}, so etcd can't start from copies. To see the backups:",
                 list(keys),
-                if event.at.is_some() { " from before that time" } else { "" },
-                shell.etcd_backup("list", cluster)
-            ),
+                if event.at.is_some() { " from before that time" } else { "" }
+            )
+            .command(shell.etcd_backup("list", cluster)),
             Self::EtcdVersionUnknown => {
                 "It is unknown which version of etcd the control-plane nodes run. Name kops's state store with \
                  --state, or in the stack's parameter StateStore, and try again."
-                    .to_owned()
+                    .into()
             }
-            Self::MembersUnknown => format!(
-                "It is unknown which etcd members {cluster} has. Create blank volumes, and try again:\n{}",
-                ShellCommand::kops_update(cluster)
-            ),
-            Self::PlanTooLarge => format!(
+            Self::MembersUnknown => {
+                advice!("It is unknown which etcd members {cluster} has. Create blank volumes, and try again:")
+                    .command(ShellCommand::kops_update(cluster))
+            }
+            Self::PlanTooLarge => advice!(
                 "{cluster} has so many etcd volumes, or they have so many long tags, that a restore can't be recorded. \
                  Remove the tags of volumes that aren't members, or long tags that you don't need."
             ),
-            Self::ZonesUnknown(members) => format!(
+            Self::ZonesUnknown(members) => advice!(
                 "No autoscaling group launches control-plane nodes, so it is unknown in which availability zones the \
                  members {} run. Create the groups with kops, and try again.",
                 list(members)
             ),
             Self::UnknownMember(name, members) => {
-                format!("zones: there is no member {}, only {}", sanitize(name), list(members))
+                advice!("zones: there is no member {}, only {}", sanitize(name), list(members))
             }
-            Self::NoNodeInZone { member, zone, zones } => format!(
+            Self::NoNodeInZone { member, zone, zones } => advice!(
                 "zones: the volumes of {member} can't be in {}, because no autoscaling group launches another \
                  control-plane node there, only in {}",
                 sanitize(zone),
                 list(zones)
             ),
-            Self::Duplicates(duplicates) => format!(
+            Self::Duplicates(duplicates) => advice!(
                 "Control-plane nodes of {cluster} would find volumes that this restore doesn't know. If you don't need \
-                 the data on a volume, run its command, and then try again.\n{}",
-                duplicates.lines(|duplicate| duplicate.text(shell))
-            ),
-            Self::VolumeWouldBeDeleted(id, attachment) => format!(
-                "EC2 would delete the etcd volume {id} when the instance {} is terminated. Change that first:\n{}",
-                attachment.instance,
-                keep_volume(shell, attachment)
-            ),
-            Self::AttachedElsewhere(id, instance) => format!(
+                 the data on a volume, run its command, and then try again."
+            )
+            .then(duplicates.lines(|duplicate| duplicate.text(shell))),
+            Self::VolumeWouldBeDeleted(id, attachment) => advice!(
+                "EC2 would delete the etcd volume {id} when the instance {} is terminated. Change that first:",
+                attachment.instance
+            )
+            .command(keep_volume(shell, attachment)),
+            Self::AttachedElsewhere(id, instance) => advice!(
                 "The etcd volume {id} is attached to {instance}, which is not one of the cluster's control-plane \
-                 nodes. Detach it first:\n{}",
-                shell.detach(id, instance)
-            ),
+                 nodes. Detach it first:"
+            )
+            .command(shell.detach(id, instance)),
             Self::ControlPlane(obstacles) => obstacles.lines(|obstacle| obstacle.text(shell)),
             Self::PlanOutdated(event, id, why) => {
-                format!("The plan {id} {why}. To make a new one:\n{}", event.command(shell))
+                advice!("The plan {id} {why}. To make a new one:").command(event.command(shell))
             }
-            Self::Asleep => format!(
+            Self::Asleep => advice!(
                 "The plan is outdated, because the work on it stood still for over an hour. No restore has begun. To \
-                 make a new plan:\n{}",
-                event.command(shell)
-            ),
-            Self::RestoreNotFound(id) => format!(
+                 make a new plan:"
+            )
+            .command(event.command(shell)),
+            Self::RestoreNotFound(id) => advice!(
                 "{cluster} has no restore or plan {id}. Only the last {ENTRIES_MAX} restores and plans are kept. To \
-                 see the latest:\n{}",
-                shell.etcd_backup("status", cluster)
-            ),
-            Self::NeverRestored => format!(
-                "{cluster} was never restored, as far as this record shows. To see in which state the cluster is:\n{}",
-                shell.audit(Some(cluster))
-            ),
+                 see the latest:"
+            )
+            .command(shell.etcd_backup("status", cluster)),
+            Self::NeverRestored => advice!(
+                "{cluster} was never restored, as far as this record shows. To see in which state the cluster is:"
+            )
+            .command(shell.audit(Some(cluster))),
             Self::NothingToCancel => {
-                format!("There is nothing to cancel, because no such restore of {cluster} is unfinished.")
+                advice!("There is nothing to cancel, because no such restore of {cluster} is unfinished.")
             }
-            Self::TooLateToCancel { id, is_paused } => format!(
+            Self::TooLateToCancel { id, is_paused } => advice!(
                 "The restore {id} can't be cancelled any more, because it has begun to replace the control-plane \
-                 nodes. {}",
-                if *is_paused {
-                    format!("It is paused. Resume it:\n{}", Event::with_id(Action::Restore, cluster, id).command(shell))
-                } else {
-                    format!("Let it finish. To see how far it is:\n{}", shell.etcd_backup("status", cluster))
-                }
-            ),
-            Self::NothingToBackUp => format!(
+                 nodes."
+            )
+            .and(if *is_paused {
+                advice!("It is paused. Resume it:").command(Event::with_id(Action::Restore, cluster, id).command(shell))
+            } else {
+                advice!("Let it finish. To see how far it is:").command(shell.etcd_backup("status", cluster))
+            }),
+            Self::NothingToBackUp => advice!(
                 "{cluster} has no etcd volumes any more, so there is nothing to back up. To see what a restore of its \
-                 newest backup would do:\n{}",
-                shell.plan(cluster)
-            ),
-            Self::BackupChanged(unusable) => format!(
+                 newest backup would do:"
+            )
+            .command(shell.plan(cluster)),
+            Self::BackupChanged(unusable) => advice!(
                 "The backup can't be read any more, or has other data than at the time of the plan. {unusable}\nMake a \
-                 new plan, and apply it:\n{}",
-                event.command(shell)
-            ),
-            Self::DataRefused(reason) => format!("The data can't be put on a new volume: {}", sanitize(reason)),
-            Self::VolumesFailed(keys, kms_keys) if kms_keys.is_empty() => format!(
+                 new plan, and apply it:"
+            )
+            .command(event.command(shell)),
+            Self::DataRefused(reason) => advice!("The data can't be put on a new volume: {}", sanitize(reason)),
+            Self::VolumesFailed(keys, kms_keys) if kms_keys.is_empty() => advice!(
                 "The new volumes of {} or their snapshots have failed or no longer exist. The next attempt creates \
                  new ones.",
                 list(keys)
             ),
-            Self::VolumesFailed(keys, kms_keys) => format!(
+            Self::VolumesFailed(keys, kms_keys) => advice!(
                 "The new volumes of {} or their snapshots have failed or no longer exist. Check that their KMS key {} \
                  is enabled, and that its policy and the stack's parameter KmsKeyArns allow to use it.",
                 list(keys),
                 list(kms_keys.iter().map(|arn| sanitize(arn)))
             ),
-            Self::ReadBackDiffers(key) => format!(
+            Self::ReadBackDiffers(key) => advice!(
                 "The snapshot for {key} was read back, and differs from what was written. It isn't used. The next \
                  attempt writes it again."
             ),
@@ -290,12 +286,10 @@ impl Problem {
 }
 
 /// Offers the same plan with `copy`.
-fn offer_copy(event: &Event, shell: &Shell) -> String {
+fn offer_copy(event: &Event, shell: &Shell) -> Advice {
     let copy = Event { copy: true, backup: event.named_restore().and(event.backup.clone()), ..event.clone() };
-    format!(
-        "If this can't be solved, copy the volumes as they are. Afterwards, all nodes must be replaced:\n{}",
-        copy.command(shell)
-    )
+    advice!("If this can't be solved, copy the volumes as they are. Afterwards, all nodes must be replaced:")
+        .command(copy.command(shell))
 }
 
 /// Whether AWS has said that a KMS key or the encryption is why it refuses a new volume or its snapshot.

@@ -6,6 +6,7 @@ use smol_str::SmolStr;
 
 use super::event::{Action, Event};
 use super::step::Stage;
+use crate::advice::Advice;
 use crate::backup::{Backup, BackupMetadata, Source};
 use crate::error::ErrorKind;
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, RestoreId, SnapshotId, VolumeId};
@@ -29,7 +30,7 @@ pub struct Status {
     /// The same as a sentence, which `summary` has, too.
     pub cluster_state_text: Option<String>,
     /// What a person must solve.
-    pub problem: Option<String>,
+    pub problem: Option<Advice>,
     pub problem_type: Option<ErrorKind>,
     /// What it is doing, while it runs.
     pub progress: Option<Progress>,
@@ -47,11 +48,11 @@ pub struct Status {
     /// The beginning of `text`: everything except the warnings, the problem and the next steps.
     pub summary: String,
     /// What people should know.
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Advice>,
     /// What the plan has not looked at. The summary of a plan has these sentences, too.
     pub unchecked: Vec<String>,
     /// What to do, in order.
-    pub next_steps: Vec<String>,
+    pub next_steps: Vec<Advice>,
     /// The event that applies a plan. `None` for a restore, and if the plan is outdated.
     pub next_event: Option<Event>,
     /// All of this for a person to read.
@@ -130,7 +131,7 @@ pub struct CheckStatus {
     /// `None` if AWS has failed temporarily.
     pub restorable: Option<bool>,
     /// Why the check hasn't passed.
-    pub problem: Option<String>,
+    pub problem: Option<Advice>,
     /// The error with which the plan was refused.
     pub problem_type: Option<ErrorKind>,
     /// The same for a person to read.

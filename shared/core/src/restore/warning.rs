@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::event::Event;
 use super::step::Leftovers;
+use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, Unusable};
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
-use crate::format::{list, more, sanitize};
+use crate::format::{list, sanitize};
 use crate::ids::{EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::StateStoreWarning;
@@ -52,150 +52,150 @@ pub enum Warning {
 }
 
 impl Warning {
-    /// The warning for people. `event` has the options of the plan. Commands are on lines of their own.
-    pub fn text(&self, event: &Event, shell: &Shell) -> String {
+    /// The warning for people. `event` has the options of the plan.
+    pub fn text(&self, event: &Event, shell: &Shell) -> Advice {
         let cluster = &event.cluster;
         match self {
             Self::Backup(warning) => warning.text(&event.request(shell)),
             Self::StateStore(warning) => warning.text(shell),
-            Self::OlderThanSpec(differences) => format!(
+            Self::OlderThanSpec(differences) => advice!(
                 "The cluster was upgraded since the backup: {differences}. Before you restore, give kops the old \
-                 version, without a rolling update. Otherwise etcd loses its revision, and all nodes must be \
-                 replaced.\n{}",
-                more("failed-upgrade")
-            ),
-            Self::NewerThanSpec(differences) => format!(
+                 version, without a rolling update. Otherwise etcd loses its revision, and all nodes must be replaced."
+            )
+            .topic("failed-upgrade"),
+            Self::NewerThanSpec(differences) => advice!(
                 "The backup is from a newer version than the control-plane nodes will start: {differences}. To undo an \
-                 upgrade, choose a backup from before it:\n{}\n{}",
-                shell.etcd_backup("list", cluster),
-                more("failed-upgrade")
-            ),
-            Self::Discarded(earlier) => format!(
+                 upgrade, choose a backup from before it:"
+            )
+            .command(shell.etcd_backup("list", cluster))
+            .topic("failed-upgrade"),
+            Self::Discarded(earlier) => advice!(
                 "The last restore has discarded this data, and there is no good backup since. To restore the same data \
-                 as then:\n{}",
-                earlier.command(shell)
-            ),
-            Self::NoEncryptionConfig(names) => format!(
+                 as then:"
+            )
+            .command(earlier.command(shell)),
+            Self::NoEncryptionConfig(names) => advice!(
                 "The backup has objects that are encrypted with the key {}, but kops's spec has no encryptionConfig. \
-                 Before you restore, give kops the old one, or the API server never gets ready.\n{}",
-                list(names),
-                more("deleted-cluster")
-            ),
-            Self::NewKeys => format!(
-                "The cluster's volumes and all its private keys are newer than the backup. Unless you have imported the \
-                 old keys, it has a new CA. Then renew all credentials after the restore.\n{}",
-                more("deleted-cluster")
-            ),
-            Self::OlderCopies => format!(
-                "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you name \
-                 it. If the cluster was created anew, its old data is in those. To see them:\n{}",
-                shell.etcd_backup("list", cluster)
-            ),
+                 Before you restore, give kops the old one, or the API server never gets ready.",
+                list(names)
+            )
+            .topic("deleted-cluster"),
+            Self::NewKeys => advice!(
+                "The cluster's volumes and all its private keys are newer than the backup. Unless you have imported \
+                 the old keys, it has a new CA. Then renew all credentials after the restore."
+            )
+            .topic("deleted-cluster"),
+            Self::OlderCopies => advice!(
+                "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you \
+                 name it. If the cluster was created anew, its old data is in those. To see them:"
+            )
+            .command(shell.etcd_backup("list", cluster)),
             Self::Copies => "The volumes are copied as they are. A member whose copy is older than the others may \
                  never become healthy. Afterwards, every node must be replaced, because it ignores changes."
-                .to_owned(),
+                .into(),
             Self::CopiesNotGood(unusable) => {
-                format!("These snapshots aren't good. To copy older ones, name an earlier time:\n{unusable}")
+                advice!("These snapshots aren't good. To copy older ones, name an earlier time:\n{unusable}")
             }
-            Self::NoCopy(keys) => format!("There is no snapshot of {}, so etcd starts without them.", list(keys)),
-            Self::NoNode(keys) => format!(
+            Self::NoCopy(keys) => advice!("There is no snapshot of {}, so etcd starts without them.", list(keys)),
+            Self::NoNode(keys) => advice!(
                 "No autoscaling group launches a control-plane node for {}, so etcd starts without them.",
                 list(keys)
             ),
-            Self::MoreNodes(names) => format!(
+            Self::MoreNodes(names) => advice!(
                 "Only the etcd members {} are known, but there are more control-plane nodes. To add members after the \
-                 restore:\n{}",
-                list(names),
-                ShellCommand::kops_update(cluster)
-            ),
-            Self::NoCapacity(group) => format!(
-                "The autoscaling group {} has a desired capacity of 0, so it launches no control-plane node. Raise \
-                 it:\n{}",
-                sanitize(group),
+                 restore:",
+                list(names)
+            )
+            .command(ShellCommand::kops_update(cluster)),
+            Self::NoCapacity(group) => advice!(
+                "The autoscaling group {} has a desired capacity of 0, so it launches no control-plane node. Raise it:",
+                sanitize(group)
+            )
+            .command(
                 shell
                     .aws("autoscaling update-auto-scaling-group")
                     .option("--auto-scaling-group-name", group)
-                    .words("--min-size 1 --max-size 1 --desired-capacity 1")
+                    .words("--min-size 1 --max-size 1 --desired-capacity 1"),
             ),
             Self::UnknownEtcdCluster(name) => {
-                format!("The etcd cluster {name} keeps its volumes, because it is unknown how kops sets it up.")
+                advice!("The etcd cluster {name} keeps its volumes, because it is unknown how kops sets it up.")
             }
-            Self::EncryptionDiffers(keys) => format!(
+            Self::EncryptionDiffers(keys) => advice!(
                 "The new volumes of {} aren't encrypted as kops's spec says, so kops update cluster would fail. After \
-                 the restore, correct encryptedVolume and kmsKeyId of these etcd members.\n{}",
-                list(keys),
-                more("kms")
-            ),
-            Self::KeyUnusable(_, error) if error.is_about_key() => format!(
-                "This restore will fail, because the new volumes get a KMS key that doesn't work: {error}\n{}\n{}",
-                other_key(event, shell),
-                more("kms")
-            ),
-            Self::KeyUnusable(key, error) => format!(
+                 the restore, correct encryptedVolume and kmsKeyId of these etcd members.",
+                list(keys)
+            )
+            .topic("kms"),
+            Self::KeyUnusable(_, error) if error.is_about_key() => {
+                advice!("This restore will fail, because the new volumes get a KMS key that doesn't work: {error}")
+                    .then(other_key(event, shell))
+                    .topic("kms")
+            }
+            Self::KeyUnusable(key, error) => advice!(
                 "This restore will probably fail, because the new volumes get the KMS key {}: {error}\nAllow the use \
-                 of the key. With a stack, name it in the parameter KmsKeyArns.\n{}",
-                sanitize(key),
-                more("kms")
-            ),
+                 of the key. With a stack, name it in the parameter KmsKeyArns.",
+                sanitize(key)
+            )
+            .topic("kms"),
             Self::ImageUnchecked(error) => {
-                format!(
+                advice!(
                     "It is unknown whether the image (AMI) of the control-plane nodes still exists, because {error}"
                 )
             }
-            Self::DlmUnread(error) => format!(
+            Self::DlmUnread(error) => advice!(
                 "The DLM policies can't be read, because {error}\nSo the new volumes may get a tag that stops DLM. \
-                 Check that after the restore:\n{}",
-                shell.audit(Some(cluster))
-            ),
+                 Check that after the restore:"
+            )
+            .command(shell.audit(Some(cluster))),
             Self::TakesOver(id) => {
-                format!("The restore {id} is unfinished. This plan replaces it, and takes over its volumes.")
+                advice!("The restore {id} is unfinished. This plan replaces it, and takes over its volumes.")
             }
-            Self::NoRollback(volume, error) => format!(
+            Self::NoRollback(volume, error) => advice!(
                 "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, \
-                 and restore that:\n{}",
+                 and restore that:"
+            )
+            .command(
                 shell
                     .aws("ec2 create-snapshot")
                     .option("--volume-id", volume)
-                    .option("--tag-specifications", cluster_tag_specification(cluster))
+                    .option("--tag-specifications", cluster_tag_specification(cluster)),
             ),
-            Self::NotAttached(key, zone) => format!(
+            Self::NotAttached(key, zone) => advice!(
                 "No control-plane node has attached the volume of {key} in {zone}. Find out why its autoscaling group \
-                 doesn't launch one:\n{}{}",
-                shell.scaling_activities(),
-                if key.is_main() {
-                    String::new()
-                } else {
-                    format!("\nIf the cluster has no etcd cluster {}, delete that volume instead.", key.etcd_cluster)
-                }
-            ),
-            Self::NoBackupByKops(names) => format!(
+                 doesn't launch one:"
+            )
+            .command(shell.scaling_activities())
+            .then((!key.is_main()).then(|| {
+                format!("If the cluster has no etcd cluster {}, delete that volume instead.", key.etcd_cluster)
+            })),
+            Self::NoBackupByKops(names) => advice!(
                 "It could not be confirmed that etcd is healthy, because kops has made no backup of {} in 10 minutes. \
-                 Read /var/log/etcd.log on a control-plane node.\n{}",
-                list(names),
-                more("lost-cluster")
-            ),
-            Self::OtherData => format!(
+                 Read /var/log/etcd.log on a control-plane node.",
+                list(names)
+            )
+            .topic("lost-cluster"),
+            Self::OtherData => advice!(
                 "etcd doesn't have the restored data: kops's new backup of main doesn't have the new revision. Check \
-                 whether a file in the state store has made etcd-manager empty or overwrite it:\n{}\n{}",
-                shell.audit(Some(cluster)),
-                more("state_store_unsafe")
-            ),
+                 whether a file in the state store has made etcd-manager empty or overwrite it:"
+            )
+            .command(shell.audit(Some(cluster)))
+            .topic("state_store_unsafe"),
             Self::NotDeleted(Leftovers { volumes, snapshots }, error) => {
                 let volumes = volumes.iter().map(|id| shell.aws("ec2 delete-volume").option("--volume-id", id));
                 let snapshots = snapshots.iter().map(|id| shell.aws("ec2 delete-snapshot").option("--snapshot-id", id));
-                format!(
+                advice!(
                     "Not everything that was created could be deleted{}\nIt costs money, and has the cluster's \
-                     Secrets. Delete it:\n{}",
-                    error.as_ref().map_or(".".to_owned(), |error| format!(", because {error}")),
-                    volumes.chain(snapshots).join("\n")
+                     Secrets. Delete it:",
+                    error.as_ref().map_or(".".to_owned(), |error| format!(", because {error}"))
                 )
+                .commands(volumes.chain(snapshots))
             }
         }
     }
 }
 
 /// Offers the same plan with another KMS key.
-pub(super) fn other_key(event: &Event, shell: &Shell) -> String {
+pub(super) fn other_key(event: &Event, shell: &Shell) -> Advice {
     let with_key = Event { kms_key_id: Some("alias/aws/ebs".to_owned()), ..event.clone() };
-    format!("To use another key instead:\n{}", with_key.command(shell))
+    advice!("To use another key instead:").command(with_key.command(shell))
 }

@@ -11,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
+use crate::advice::{Advice, advice};
 use crate::cluster::CLOCK_SKEW_MAX;
 use crate::format::{sanitize, utc};
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
@@ -212,60 +213,68 @@ impl BackupStoreProblem {
         }
     }
 
-    /// What to do. Commands are on lines of their own.
-    pub fn next_step(&self, shell: &Shell) -> String {
+    /// What to do.
+    pub fn next_step(&self, shell: &Shell) -> Advice {
         let location = &self.location;
         let repair = self.repair(shell);
         match self.fault {
-            Flaw::CommandWaits => format!(
-                "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:\n{}",
-                self.script(self.deletions(shell))
-            ),
-            Flaw::CreatedMissing => format!(
-                "Write the file at once:\n{}\nThen check whether your data is still there. If it isn't, restore a \
-                 backup from before the loss:\nkubectl get namespaces",
-                self.script(vec![write_created(shell)])
-            ),
-            Flaw::SpecMissing => format!("Write both files again, because the other one is probably as old. {repair}"),
-            Flaw::BothMissing => format!("Write both files again. {repair}"),
-            Flaw::Empty => format!(
-                "Find out where kops keeps them:\n{}\nIf that isn't {location}, correct the stack's parameter \
-                 StateStore. Otherwise write them again. {repair}",
-                ShellCommand::new("kops get cluster").arg(&self.cluster).words("--full -o yaml | grep backupStore")
-            ),
-            Flaw::Expires(_) => format!(
-                "Remove the rule, or limit it to another prefix. This shows the rules:\n{}",
-                shell.s3("s3api get-bucket-lifecycle-configuration").option("--bucket", &location.bucket)
-            ),
-            Flaw::BackupOverdue => format!(
-                "Look for the reason in the log of etcd-manager:\n{}",
+            Flaw::CommandWaits => advice!(
+                "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:"
+            )
+            .commands(self.script(self.deletions(shell))),
+            Flaw::CreatedMissing => advice!("Write the file at once:")
+                .commands(self.script(vec![write_created(shell)]))
+                .then(
+                    "Then check whether your data is still there. If it isn't, restore a backup from before the loss:",
+                )
+                .command(ShellCommand::new("kubectl get namespaces")),
+            Flaw::SpecMissing => {
+                advice!("Write both files again, because the other one is probably as old.").and(repair)
+            }
+            Flaw::BothMissing => advice!("Write both files again.").and(repair),
+            Flaw::Empty => advice!("Find out where kops keeps them:")
+                .command(
+                    ShellCommand::new("kops get cluster").arg(&self.cluster).words("--full -o yaml | grep backupStore"),
+                )
+                .then(format!(
+                    "If that isn't {location}, correct the stack's parameter StateStore. Otherwise write them again."
+                ))
+                .and(repair),
+            Flaw::Expires(_) => advice!("Remove the rule, or limit it to another prefix. This shows the rules:")
+                .command(shell.s3("s3api get-bucket-lifecycle-configuration").option("--bucket", &location.bucket)),
+            Flaw::BackupOverdue => advice!("Look for the reason in the log of etcd-manager:").command(
                 ShellCommand::new("kubectl --namespace kube-system logs --tail -1 --selector")
                     .arg(format!("k8s-app=etcd-manager-{}", self.etcd_cluster))
-                    .words("| grep backup")
+                    .words("| grep backup"),
             ),
         }
     }
 
     /// Writes both control files. If the second one existed without the first, etcd-manager would empty etcd.
-    fn repair(&self, shell: &Shell) -> String {
+    fn repair(&self, shell: &Shell) -> Advice {
         let mut steps = self.deletions(shell);
         steps.extend([write_created(shell), ShellCommand::new("sleep 60"), with_file(shell.s3("s3 ls"), CREATED)]);
         let and_then = if let Some(newest) = &self.newest_backup {
             let meta = with_file(shell.s3("s3 cp"), &format!("{}{BACKUP}", newest.id));
             steps.push(meta.words("- | jq -ce .clusterSpec").into_variable("SPEC"));
             steps.push(write(r#"echo "$SPEC""#, SPEC, shell));
-            String::new()
+            Advice::default()
         } else if self.may_run_kops {
-            format!("Then let kops write etcd-cluster-spec:\n{}\n", ShellCommand::kops_update(&self.cluster))
+            advice!("Then let kops write etcd-cluster-spec:").command(ShellCommand::kops_update(&self.cluster))
         } else {
             let audit = shell.audit(None);
-            format!("Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:\n{audit}\n")
+            advice!("Don't run kops or Terraform afterwards, either, until the audit says so. Ask it again:")
+                .command(audit)
         };
-        format!(
+        advice!(
             "Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have \
-             succeeded. They take a minute.\n{}\n{and_then}etcd-manager makes backups again after all control-plane \
-             nodes have been replaced, one at a time or by a restore.",
-            self.script(steps)
+             succeeded. They take a minute."
+        )
+        .commands(self.script(steps))
+        .then(and_then)
+        .then(
+            "etcd-manager makes backups again after all control-plane nodes have been replaced, one at a time or by a \
+             restore.",
         )
     }
 
@@ -275,9 +284,9 @@ impl BackupStoreProblem {
     }
 
     /// A shell script in which each step only runs if the one before has succeeded. `$E` is the folder.
-    fn script(&self, steps: Vec<ShellCommand>) -> String {
+    fn script(&self, steps: Vec<ShellCommand>) -> impl Iterator<Item = ShellCommand> {
         let set_folder = ShellCommand::new("E=").joined(self.location.url());
-        format!("{set_folder}\n{}", steps.iter().join(" &&\n  "))
+        [set_folder].into_iter().chain(steps.into_iter().reduce(ShellCommand::and_below))
     }
 }
 
@@ -332,7 +341,7 @@ mod tests {
         store.files.insert("control/1/_command.json".to_owned());
         let shell = Shell { profile: Some("ops".to_owned()), ..Shell::default() };
         let problems = store.problems(false, NOW.parse().unwrap());
-        let text = String::from_iter(problems.iter().map(|problem| problem.next_step(&shell)));
+        let text = String::from_iter(problems.iter().map(|problem| problem.next_step(&shell).to_string()));
         let calls = text.matches("aws s3").count();
         assert!(calls >= 5, "{text}");
         assert_eq!(text.matches("--profile ops").count(), calls, "{text}");

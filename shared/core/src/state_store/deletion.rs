@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
+use crate::advice::{Advice, advice};
 use crate::error::AwsError;
 use crate::ids::ClusterName;
 use crate::shell::{Shell, ShellCommand};
@@ -76,16 +77,15 @@ impl Deletion {
     }
 
     /// The first step that brings the cluster back. The topic `deleted-cluster` has all of them.
-    pub fn next_step(&self, cluster: &ClusterName, shell: &Shell) -> String {
+    pub fn next_step(&self, cluster: &ClusterName, shell: &Shell) -> Advice {
         match &self.files {
             Files::OtherRegion(region) => in_other_region(cluster, region, shell, |there| there.audit(Some(cluster))),
-            Files::Lost(lost) if lost.may_have_versions => lost.next_step(),
-            _ if !self.has_backup => {
-                format!("First find a backup, because a plan would find none:\n{}", shell.etcd_backup("list", cluster))
-            }
-            Files::Lost(lost) => lost.next_step(),
-            Files::Present => "Before a restore, kops must create its autoscaling groups again.".to_owned(),
-            Files::Unknown(_) => "First find out whether the state store still has its files.".to_owned(),
+            Files::Lost(lost) if lost.may_have_versions => lost.next_step().into(),
+            _ if !self.has_backup => advice!("First find a backup, because a plan would find none:")
+                .command(shell.etcd_backup("list", cluster)),
+            Files::Lost(lost) => lost.next_step().into(),
+            Files::Present => "Before a restore, kops must create its autoscaling groups again.".into(),
+            Files::Unknown(_) => "First find out whether the state store still has its files.".into(),
         }
     }
 }
@@ -96,7 +96,7 @@ pub fn in_other_region(
     region: &str,
     shell: &Shell,
     command: impl FnOnce(&Shell) -> ShellCommand,
-) -> String {
+) -> Advice {
     let there = Shell { region: region.to_owned(), ..shell.clone() };
-    format!("{cluster} is in {region}, not in {}. Try again there:\n{}", shell.region, command(&there))
+    advice!("{cluster} is in {region}, not in {}. Try again there:", shell.region).command(command(&there))
 }

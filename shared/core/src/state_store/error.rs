@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::backup_store::BackupStoreProblem;
 use super::deletion::LostFiles;
 use super::s3_prefix::S3Prefix;
+use crate::advice::{Advice, advice};
 use crate::error::AwsError;
 use crate::format::{Truncated, list, sanitize};
 use crate::ids::{ClusterName, EtcdClusterName};
@@ -25,39 +26,41 @@ pub enum StateStoreError {
 }
 
 impl StateStoreError {
-    /// What is wrong, and what to do. Commands are on lines of their own.
-    pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> String {
+    /// What is wrong, and what to do.
+    pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> Advice {
         match self {
-            Self::NoBucket(error) => format!("{error}\nThe state store's bucket doesn't exist. Check its name."),
-            Self::Empty(stores) => format!(
+            Self::NoBucket(error) => advice!("{error}\nThe state store's bucket doesn't exist. Check its name."),
+            Self::Empty(stores) => advice!(
                 "The state store {} has no files of {cluster}. Check that it is the state store of this cluster.",
                 list(stores)
             ),
-            Self::Several(stores) => format!(
+            Self::Several(stores) => advice!(
                 "Several state stores have files of {cluster}: {}. Name only the right one, with --state and --local.",
                 list(stores)
             ),
-            Self::FilesArchived(files) => format!(
+            Self::FilesArchived(files) => advice!(
                 "New control-plane nodes can't read private keys or control files of {cluster}, because they are in \
-                 the storage class GLACIER or DEEP_ARCHIVE. Ask S3 for them, which takes hours:\n{}\nWhen they are \
-                 back, change their storage class:\n{}",
-                files.lines(|(folder, file)| shell
+                 the storage class GLACIER or DEEP_ARCHIVE. Ask S3 for them, which takes hours:"
+            )
+            .then(files.lines(|(folder, file)| {
+                shell
                     .s3("s3api restore-object")
                     .option("--bucket", &folder.bucket)
                     .option("--key", format!("{}{file}", folder.prefix))
-                    .words("--restore-request Days=7")),
-                files.lines(|(folder, file)| {
-                    let url = format!("{}/{file}", folder.url());
-                    shell.s3("s3 cp").arg(&url).arg(&url).words("--storage-class STANDARD")
-                })
-            ),
-            Self::NoPrivateKeys(lost) => format!(
+                    .words("--restore-request Days=7")
+            }))
+            .then("When they are back, change their storage class:")
+            .then(files.lines(|(folder, file)| {
+                let url = format!("{}/{file}", folder.url());
+                shell.s3("s3 cp").arg(&url).arg(&url).words("--storage-class STANDARD")
+            })),
+            Self::NoPrivateKeys(lost) => advice!(
                 "The state store has no private keys of {cluster} in {}, so new control-plane nodes can't boot. \
                  {}",
                 lost.folder.join("pki/private"),
                 lost.next_step()
             ),
-            Self::BackupStore(problem) => format!("{} {}", problem.message(), problem.next_step(shell)),
+            Self::BackupStore(problem) => Advice::from(problem.message()).and(problem.next_step(shell)),
         }
     }
 }
@@ -81,24 +84,24 @@ impl StateStoreWarning {
         }
     }
 
-    pub fn text(&self, shell: &Shell) -> String {
+    pub fn text(&self, shell: &Shell) -> Advice {
         match self {
             Self::Unread(error) => {
-                format!("The state store was not checked, and newer backups of kops may be missing, because {error}")
+                advice!("The state store was not checked, and newer backups of kops may be missing, because {error}")
             }
             Self::PrivateKeysUnknown(error) => {
-                format!("It is unknown whether new control-plane nodes can boot, because {error}")
+                advice!("It is unknown whether new control-plane nodes can boot, because {error}")
             }
-            Self::SpecUnread(error) => format!(
+            Self::SpecUnread(error) => advice!(
                 "kops's file cluster-completed.spec is ignored, because {}",
                 error.as_ref().map_or("it isn't a valid spec.".to_owned(), AwsError::to_string)
             ),
-            Self::BackupsElsewhere(name, url) => format!(
+            Self::BackupsElsewhere(name, url) => advice!(
                 "kops keeps the backups of {name} in {}, which the functions may not read. To use these backups, add \
                  --local to the command etcd-backup.",
                 sanitize(url)
             ),
-            Self::BackupStore(problem) => format!("{} {}", problem.message(), problem.next_step(shell)),
+            Self::BackupStore(problem) => Advice::from(problem.message()).and(problem.next_step(shell)),
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::backup::Source;
-use etcd_backup_core::format::{count, more, sanitize, short_list};
+use etcd_backup_core::format::{count, sanitize, short_list};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::object::{Unreadable, missing_fields_note};
@@ -23,7 +24,7 @@ pub const NAMES_MAX: usize = 10;
 const NEW_ADDRESS: &str = "a Service of the type LoadBalancer gets a new address";
 const BLOCKS: &str = "create it only when the service behind it runs; until then, it blocks other objects";
 
-pub struct Advice<'a> {
+pub struct Report<'a> {
     pub arguments: &'a ObjectArgs,
     pub selection: &'a Selection,
     /// `None` for a file.
@@ -34,7 +35,7 @@ pub struct Advice<'a> {
     pub found: &'a Found<'a, Place>,
 }
 
-impl Advice<'_> {
+impl Report<'_> {
     /// What is urgent, and how many objects are printed from which time.
     pub fn headline(&self) -> String {
         let number = count(self.found.offers.len(), "object");
@@ -54,7 +55,8 @@ impl Advice<'_> {
         let create = is_on_terminal && !self.found.offers.is_empty();
         let create = create.then(|| self.create(self.arguments.which.words()));
         let special = [self.apply(), self.definitions(), self.volumes(), self.overwritten()];
-        let topic = special.iter().any(|lines| !lines.is_empty()).then(|| vec![more("undo-a-deletion")]);
+        let has_special = special.iter().any(|lines| !lines.is_empty());
+        let topic = has_special.then(|| vec![Advice::default().topic("undo-a-deletion").to_string()]);
         let parts = [
             [self.offered(), self.restores(), self.left_to_kubernetes(), self.in_the_way(), self.left_out()].concat(),
             self.begin_earlier(),

@@ -1,0 +1,157 @@
+//! What a message says: sentences, commands to paste, and the topic with more about it.
+
+use std::fmt::{self, Display};
+
+use itertools::Itertools;
+use serde::{Deserialize, Serialize};
+
+use crate::shell::ShellCommand;
+
+/// An error, a warning or a next step. It keeps its parts until it is displayed, so no code has to search its text.
+///
+/// In JSON it is that text, complete with its commands and its topic. What is read from there is only shown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+#[must_use]
+pub struct Advice {
+    parts: Vec<Part>,
+    #[serde(skip)]
+    topic: Option<&'static str>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Part {
+    Text(String),
+    Command(ShellCommand),
+}
+
+/// Begins an [`Advice`]. The arguments are those of `format!`.
+#[macro_export]
+macro_rules! format_advice {
+    ($($text:tt)+) => {
+        $crate::advice::Advice::from(format!($($text)+))
+    };
+}
+pub use format_advice as advice;
+
+impl Advice {
+    pub fn command(self, command: ShellCommand) -> Self {
+        self.then(command)
+    }
+
+    pub fn commands(self, commands: impl IntoIterator<Item = ShellCommand>) -> Self {
+        commands.into_iter().fold(self, Self::command)
+    }
+
+    /// Continues on a new line. If both have a topic, the later one counts.
+    pub fn then(mut self, next: impl Into<Self>) -> Self {
+        let next = next.into();
+        self.parts.extend(next.parts);
+        self.topic = next.topic.or(self.topic);
+        self
+    }
+
+    /// Like [`Self::then`], but a text follows a text on the same line.
+    pub fn and(mut self, next: impl Into<Self>) -> Self {
+        let mut next = next.into();
+        if let (Some(Part::Text(last)), Some(Part::Text(first))) = (self.parts.last_mut(), next.parts.first()) {
+            *last += &format!(" {first}");
+            next.parts.remove(0);
+        }
+        self.then(next)
+    }
+
+    /// Names the topic of `etcd-backup explain`, unless it has a more exact one already.
+    pub fn topic(self, topic: &'static str) -> Self {
+        Self { topic: self.topic.or(Some(topic)), ..self }
+    }
+
+    /// What is wrong, without the steps and the topic that follow.
+    pub fn beginning(&self) -> Self {
+        Self { parts: self.parts.iter().take(1).cloned().collect(), topic: None }
+    }
+
+    /// Joins steps. Neighbours that begin with the same text have it once, above all their commands.
+    pub fn merge<'a>(steps: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut before = None;
+        let steps = steps.into_iter().map(|step| {
+            let is_repeated = step.parts.first() == before;
+            before = step.parts.first();
+            Self { parts: step.parts.iter().skip(is_repeated.into()).cloned().collect(), topic: step.topic }
+        });
+        steps.collect()
+    }
+}
+
+impl Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = self.parts.iter().map(|part| match part {
+            Part::Text(text) => text.clone(),
+            Part::Command(command) => command.to_string(),
+        });
+        let more = self.topic.map(|topic| format!("More: etcd-backup explain {topic}"));
+        f.write_str(&parts.chain(more).join("\n"))
+    }
+}
+
+impl From<Advice> for String {
+    fn from(advice: Advice) -> Self {
+        advice.to_string()
+    }
+}
+
+impl From<String> for Advice {
+    fn from(text: String) -> Self {
+        Self { parts: if text.is_empty() { Vec::new() } else { vec![Part::Text(text)] }, topic: None }
+    }
+}
+
+impl From<&str> for Advice {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<ShellCommand> for Advice {
+    fn from(command: ShellCommand) -> Self {
+        Self { parts: vec![Part::Command(command)], topic: None }
+    }
+}
+
+impl<T: Into<Self>> From<Option<T>> for Advice {
+    fn from(advice: Option<T>) -> Self {
+        advice.map(T::into).unwrap_or_default()
+    }
+}
+
+impl<T: Into<Self>> FromIterator<T> for Advice {
+    fn from_iter<I: IntoIterator<Item = T>>(all: I) -> Self {
+        all.into_iter().fold(Self::default(), Self::then)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(text: &str, volume: &str) -> Advice {
+        Advice::from(text).command(ShellCommand::new("echo").arg(volume))
+    }
+
+    #[test]
+    fn one_topic_comes_last_whatever_the_text_says() {
+        let why = step("The tag is More: etcd-backup explain x. Remove it:", "a").topic("tags");
+        insta::assert_snapshot!(advice!("It has failed.").and(why).and("Try again.").topic("errors"), @r"
+        It has failed. The tag is More: etcd-backup explain x. Remove it:
+        echo a
+        Try again.
+        More: etcd-backup explain tags
+        ");
+    }
+
+    #[test]
+    fn merged_steps_keep_each_command_under_its_text() {
+        let steps = [step("Add:", "a"), step("Add:", "b"), step("Remove:", "c"), step("Add:", "d")];
+        assert_eq!(Advice::merge(&steps).to_string(), "Add:\necho a\necho b\nRemove:\necho c\nAdd:\necho d");
+    }
+}
