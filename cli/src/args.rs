@@ -4,7 +4,7 @@ pub mod kops_config;
 pub mod time;
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{self, PathBuf};
 
 use clap::error::ErrorKind;
 use clap::{Args, ValueEnum};
@@ -25,6 +25,9 @@ pub struct Options {
     /// Whether the command demands a state store if there is no stack.
     #[arg(skip)]
     pub is_state_needed: bool,
+    /// Whether the command has `--file`. No function can read that, so the work is done here.
+    #[arg(skip)]
+    pub has_file: bool,
     /// The AWS Region of the cluster
     #[arg(long, global = true)]
     pub region: Option<String>,
@@ -71,6 +74,12 @@ pub fn cluster_name(text: &str) -> Result<ClusterName, &'static str> {
 pub fn restore_id(text: &str) -> Result<RestoreId, &'static str> {
     let id = Some(RestoreId::from(text)).filter(RestoreId::is_valid);
     id.ok_or("expected the id of a plan or a restore, for example r-1f2e3d4c5b6a")
+}
+
+/// A restore may be resumed from another directory.
+pub fn absolute_path(text: &str) -> Result<String, String> {
+    let path = path::absolute(text).map_err(|error| error.to_string())?;
+    path.into_os_string().into_string().map_err(|_| "expected a path in UTF-8".to_owned())
 }
 
 #[derive(Clone)]

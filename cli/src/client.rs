@@ -11,7 +11,8 @@ use etcd_backup_aws::lambda::{self, Outcome};
 use etcd_backup_aws::{Aws, profile, sts};
 use etcd_backup_core::error::{Cause, ErrorKind};
 use etcd_backup_core::format::more;
-use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
+use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Stage, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::S3Prefix;
@@ -27,8 +28,8 @@ use crate::ui::Ui;
 /// The kind of the failure if Lambda hasn't answered. The function may have run all the same.
 const NO_RESPONSE: &str = "Lambda.NoAnswer";
 const ADD_LOCAL: &str = "To do the work here instead, with your own credentials, add --local.";
-const NAME_STATE_STORE: &str = "Without a stack, this needs kops's state store. Name it with --state s3://BUCKET or \
-    KOPS_STATE_STORE. To work only with snapshots, add --state none.";
+const NAME_STATE_STORE: &str =
+    "Name it with --state s3://BUCKET or KOPS_STATE_STORE. To work only with snapshots, add --state none.";
 /// Work that runs here has no time limit.
 const LOCAL_TIME: SignedDuration = SignedDuration::from_hours(365 * 24);
 
@@ -96,7 +97,7 @@ impl<'a> Client<'a> {
 
     /// Whether the work is done in this process. That is only known after the first call.
     pub fn is_local(&self) -> bool {
-        self.options.local || self.local.initialized()
+        self.options.local || self.options.has_file || self.local.initialized()
     }
 
     /// Makes commands with the options of this one. A stack needs no state store.
@@ -107,7 +108,8 @@ impl<'a> Client<'a> {
 
     /// Makes commands that run here even if there is a stack.
     pub fn local_shell(&self) -> Shell {
-        Shell { state: self.options.state.clone(), is_local: self.options.local, ..self.aws.shell() }
+        let is_local = self.options.local || self.options.has_file;
+        Shell { state: self.options.state.clone(), is_local, ..self.aws.shell() }
     }
 
     /// Shows what is being done, and how much data it has moved to or from AWS.
@@ -138,6 +140,29 @@ impl<'a> Client<'a> {
     pub async fn pause(&self, status: &Event) -> Result<Status, Failure> {
         restore::pause(&self.aws, self.settings().await?, &status.cluster).await?;
         self.send(status).await
+    }
+
+    /// Fails if the stack has an unfinished restore of a cluster. With `--local`, the stack needn't answer.
+    pub async fn check_stack_is_idle(&self, cluster: &ClusterName) -> Result<(), Failure> {
+        let event = Event::new(Action::Status, cluster);
+        let latest = match self.invoke(Function::Restore, &json!(event)).await {
+            Err(failure) if failure.is(ErrorKind::RestoreNotFound) => None,
+            Err(_) if self.options.local => {
+                self.ui
+                    .warning(&format!("It is unknown whether a stack is restoring {cluster}, because none answers."));
+                None
+            }
+            response => response?,
+        };
+        let stage = latest.and_then(|status| serde_json::from_value(status["stage"].clone()).ok());
+        if !stage.is_some_and(Stage::is_unfinished) {
+            return Ok(());
+        }
+        let message = format!(
+            "The stack has an unfinished restore of {cluster}. Try again when that has ended. To see how far it is:\n{}",
+            event.command(&self.aws.shell())
+        );
+        Err(Failure::new(ErrorKind::RestoreInProgress, message))
     }
 
     /// Lets a function handle an event, and returns its response.
@@ -210,6 +235,8 @@ impl<'a> Client<'a> {
             let place = format!("in {} of account {}", self.aws.region(), identity.account);
             self.ui.note(&if self.options.local {
                 format!("This runs here, with your credentials, {place}.")
+            } else if self.options.has_file {
+                format!("This runs here, as with --local, because the file is here. It uses your credentials, {place}.")
             } else {
                 format!("No stack {place}, so this runs here.")
             });
@@ -244,7 +271,9 @@ impl<'a> Client<'a> {
     /// The settings are the defaults. The environment variables of the functions aren't read.
     async fn set_up_here(&self) -> Result<Local, Failure> {
         if self.options.is_state_needed && self.options.state.is_none() {
-            return Err(Failure::new(ErrorKind::InvalidSetting, NAME_STATE_STORE));
+            let when = if self.options.has_file { "With --file" } else { "Without a stack" };
+            let message = format!("{when}, this needs kops's state store. {NAME_STATE_STORE}");
+            return Err(Failure::new(ErrorKind::InvalidSetting, message));
         }
         let url = self.options.state.as_deref().filter(|url| *url != "none");
         let state_stores = Vec::from_iter(url.map(state_store).transpose()?);

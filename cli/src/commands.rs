@@ -77,7 +77,7 @@ pub enum Command {
         of it. It never touches the cluster, and never starts etcd. So it doesn't show that new control-plane nodes \
         would boot.\n\nExample:\n  etcd-backup drill k8s.mycompany.tld"
     )]
-    Drill(ClusterArgs),
+    Drill(drill::Arguments),
     /// List the backups of a cluster, or the clusters
     #[command(after_help = "Example:\n  etcd-backup list k8s.mycompany.tld")]
     List(list::Arguments),
@@ -150,6 +150,14 @@ impl Command {
         match self {
             Self::List(arguments) => arguments.cluster.is_some(),
             command => matches!(command, Self::Restore(_) | Self::Drill(_) | Self::Audit(_)),
+        }
+    }
+
+    pub fn has_file(&self) -> bool {
+        match self {
+            Self::Restore(arguments) => arguments.file.is_some(),
+            Self::Drill(arguments) => arguments.file.is_some(),
+            _ => false,
         }
     }
 

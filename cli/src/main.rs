@@ -38,6 +38,7 @@ async fn main() {
     let source = Cli::command().get_matches().value_source("state");
     cli.options.is_state_named = source == Some(ValueSource::CommandLine);
     cli.options.is_state_needed = cli.command.needs_state_store();
+    cli.options.has_file = cli.command.has_file();
     cli.options.state.take_if(|url| url.is_empty());
     let ui = Ui::new(cli.options.output);
     if cli.options.state.is_none() {

@@ -3,10 +3,13 @@ Debian package etcd-server.
 """
 
 import base64
+import json
 import socket
 import subprocess
 import threading
 from contextlib import suppress
+
+import pytest
 
 from harness.etcd import Member, encode, free_port
 from harness.fleet import FULL_SIZE
@@ -53,8 +56,10 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
             end.shutdown(socket.SHUT_RDWR)
 
 
-def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path):
+@pytest.mark.parametrize("kind", ["snapshot", "file"])
+def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path, kind):
     require("etcd")
+    require("etcdctl")
     source = Member("etcd-a", tmp_path / "source", free_port())
     lease = source.call("lease/grant", {"TTL": 36000, "ID": 4711})["ID"]
     source.put("/registry/namespaces/kube-system", "k8s:enc:aescbc:v1:key1:secret")
@@ -66,13 +71,26 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path):
     source.call("kv/deleterange", {"key": encode("/registry/configmaps/shop/007")})
     entries = [entry for entry in source.entries() if "masterleases" not in base64.b64decode(entry["key"]).decode()]
     revision = source.revision()
+    file = str(tmp_path / "snapshot.db")
+    saved = subprocess.run(["etcdctl", f"--endpoints=127.0.0.1:{source.port}", "snapshot", "save", file])
+    version = source.call("maintenance/status", {})["version"]
     source.stop()
+    saved.check_returncode()
 
-    cluster = aws.cluster(volume=FULL_SIZE)
-    image = volume_with(tmp_path / "source", tmp_path)
-    put_on(aws, cluster, {f"main/{name}": image for name in "abc"})
-    cluster.back_up()
-    answer = aws.plan_and_restore({"cluster": cluster.name})
+    if kind == "file":
+        cluster = aws.cluster(etcd_clusters=("main",))
+        store = cluster.write_control_files("my-kops-state")
+        spec = cluster.file_in(store, "backups/etcd/main/control/etcd-cluster-spec")
+        aws.boto("s3").put_object(**spec, Body=json.dumps({"memberCount": 3, "etcdVersion": version}))
+        run = aws.command("restore", cluster.name, "--file", file, "--state", store, "--yes", "-o", "json")
+        answer = json.loads(run.stdout)
+        assert "No object shows the time of the data" in answer["text"]
+    else:
+        cluster = aws.cluster(volume=FULL_SIZE)
+        image = volume_with(tmp_path / "source", tmp_path)
+        put_on(aws, cluster, {f"main/{name}": image for name in "abc"})
+        cluster.back_up()
+        answer = aws.plan_and_restore({"cluster": cluster.name})
     assert_runs_on(aws, cluster, volumes_of(answer))
 
     ports = {name: free_port() for name in "abc"}

@@ -2,19 +2,33 @@
 
 use std::time::Duration;
 
+use clap::Args;
 use etcd_backup_core::restore::{Action, Event};
 
-use crate::args::ClusterArgs;
+use crate::args::{ClusterArgs, absolute_path};
 use crate::client::Client;
 use crate::error::{Exit, Failure};
 use crate::watch;
 
-pub async fn run(of: ClusterArgs, client: &Client<'_>) -> Result<Exit, Failure> {
-    let event = Event::new(Action::Drill, &of.cluster);
+#[derive(Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    of: ClusterArgs,
+    /// Use this file instead of the newest backup. The work is done here, as with --local
+    #[arg(long, value_name = "PATH", value_parser = absolute_path)]
+    pub file: Option<String>,
+}
+
+pub async fn run(Arguments { of, file }: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
+    let event = Event { file, ..Event::new(Action::Drill, &of.cluster) };
     let what = "Drill: writing the data, reading it back, creating the volumes, and deleting all of it";
     client.watched.replace(Some(event.clone()));
-    let work = watch::repeat_until_over(&event, Duration::ZERO, client);
-    let status = client.during(what, work).await?;
+    let drill = || client.during(what, watch::repeat_until_over(&event, Duration::ZERO, client));
+    let mut status = drill().await?;
+    // That has only finished an interrupted drill of other data.
+    if status.options.get("file") != event.options().get("file") {
+        status = drill().await?;
+    }
     client.ui.status(&status);
     Ok(watch::exit_code(&status))
 }

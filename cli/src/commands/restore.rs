@@ -7,7 +7,7 @@ use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::restore::{Action, Event, Stage, Status};
 use jiff::Timestamp;
 
-use crate::args::{ClusterArgs, restore_id, time};
+use crate::args::{ClusterArgs, absolute_path, restore_id, time};
 use crate::client::Client;
 use crate::error::{Exit, Failure};
 use crate::watch;
@@ -22,6 +22,9 @@ pub struct Arguments {
     /// Use this backup. With the id of a restore, go back to the data that it has replaced
     #[arg(long, value_name = "ID")]
     backup: Option<BackupId>,
+    /// Use this file: from download or etcdctl, or kops's etcd.backup.gz. The work is done here, as with --local
+    #[arg(long, value_name = "PATH", value_parser = absolute_path, conflicts_with_all = ["at", "backup", "copy", "id"])]
+    pub file: Option<String>,
     /// Copy the volumes from their snapshots as they are. Afterwards, all nodes must be replaced
     #[arg(long)]
     copy: bool,
@@ -54,6 +57,9 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         let time = with_age(at, Timestamp::now());
         ui.note(&format!("Looking for the state of {time}."));
     }
+    if arguments.file.is_some() {
+        client.check_stack_is_idle(&arguments.of.cluster).await?;
+    }
     let offered = if let Some(id) = &arguments.id {
         named(&arguments.of.cluster, id, client).await?
     } else {
@@ -81,6 +87,10 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         ui.describe(&without_command(&offered));
         let purpose = if offered.stage == Stage::Planned { "To restore" } else { "To resume this restore" };
         ui.confirm(purpose, &offered.cluster).await?;
+    }
+    // The stack may have begun a restore since the plan.
+    if offered.options.contains_key("file") {
+        client.check_stack_is_idle(&offered.cluster).await?;
     }
     let status = watch::apply(&offered, client).await?;
     ui.note("");
@@ -126,6 +136,7 @@ async fn plan_or_unfinished(arguments: &Arguments, client: &Client<'_>) -> Resul
     let event = Event {
         at: arguments.at,
         backup: arguments.backup.clone(),
+        file: arguments.file.clone(),
         copy: arguments.copy,
         zones: arguments.zone.iter().cloned().collect(),
         kms_key_id: arguments.kms_key.clone(),

@@ -160,8 +160,21 @@ pub async fn drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>)
 }
 
 /// Resumes a restore of a record, also after a problem. Does nothing if it is over, or if somebody else is at work.
-pub async fn resume(context: Context<'_>, record: Record<Restore>, id: &RestoreId) -> Result<Record<Restore>, Problem> {
+pub async fn resume(
+    context: Context<'_>,
+    mut record: Record<Restore>,
+    id: &RestoreId,
+) -> Result<Record<Restore>, Problem> {
     if record.unfinished().map(Restore::id) != Some(id) || record.is_leased(Timestamp::now()) {
+        return Ok(record);
+    }
+    // The data may be written already. But somebody who has replaced the file doesn't want its old data.
+    if let Some(restore) = record.entries.last_mut().filter(|restore| restore.plan.event.file.is_some())
+        && !(restore.has_touched_cluster || restore.cancelled.is_some() || restore.is_idle(Timestamp::now()))
+        && let Err(changed @ Problem::PlanOutdated(..)) = Box::pin(check_backup(context, &restore.plan)).await
+    {
+        restore.problem = Some(changed);
+        context.save_with_retry(&record).await?;
         return Ok(record);
     }
     let key = record.key.clone();

@@ -187,6 +187,9 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Ok(Response::Clusters(backups::list_clusters(context).await?));
     }
     let event = Event::read(&invocation.event)?;
+    if event.file.is_some() && !settings.is_local() {
+        bail!(InvalidEvent, "file: the function reads no files. Run etcd-backup restore --file where the file is");
+    }
     let mut response = respond(context, &event).await.map_err(|problem| problem.error(&event, context.shell));
     // A plan has this among what it has not looked at.
     if let Ok(Response::List(list)) = &mut response {

@@ -13,7 +13,7 @@ mod zones;
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
-use etcd_backup_backups::select::{Choice, choose, rollback};
+use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::error::ErrorKind;
@@ -137,7 +137,10 @@ async fn read_source(
         let warnings = copy::warnings(&copies, &catalog.backups);
         return Ok((DataSource::Copies(copies), warnings, None));
     }
-    let Choice { opened, warnings } = choose(catalog, &event.selector()).await?;
+    let Choice { opened, warnings } = match &event.file {
+        Some(path) => from_file(catalog, path).await?,
+        None => choose(catalog, &event.selector()).await?,
+    };
     catalog.check_room(&opened).await?;
     let data = Data {
         metadata: opened.metadata.clone(),

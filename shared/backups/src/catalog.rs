@@ -193,6 +193,16 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// Opens a file on this computer. It doesn't become one of the cluster's backups.
+    pub async fn open_file(&self, path: &str) -> Result<OpenBackup, BackupError> {
+        let own = path.to_owned();
+        run_blocking(move || open::local_file(&own)).await.map_err(|error| match error {
+            ReadError::DiskFull => self.too_small(None),
+            ReadError::Unreadable(reason) => BackupError::FileUnreadable { path: path.into(), reason },
+            error => BackupError::FileDamaged { path: path.into(), reason: error.to_string() },
+        })
+    }
+
     /// The snapshots whose write-ahead logs (WAL) may have this time, the earliest first.
     pub(crate) fn logs_after(&self, time: Timestamp) -> Vec<&Backup> {
         let is_log = |one: &&Backup| one.at >= time && matches!(one.source, Source::Volume(_));

@@ -28,16 +28,8 @@ const UNUSED_BYTES_MAX: u64 = 32 << 20;
 
 /// Opens a person's file: a snapshot by `etcdctl`, or a database. Either may be compressed with gzip, as kops does.
 pub fn open(path: &Path) -> Result<Database, ReadError> {
-    if path.is_dir() {
-        return Err(ReadError::Unreadable(directory_advice(path)));
-    }
-    // Opening a pipe would wait, and a database can't be read from one.
-    if !path.metadata()?.is_file() {
-        return Err(ReadError::Unreadable("It isn't a regular file.".into()));
-    }
-    let mut file = File::open(path)?;
-    let mut start = [0; 2];
-    if file.read_exact_at(&mut start, 0).is_ok() && start == GZIP {
+    let mut file = open_regular(path)?;
+    if has_at(&file, 0, &GZIP) {
         file = decompress(file)?;
     }
     used_bytes(&file).ok_or_else(|| not_a_database(&file))?;
@@ -45,6 +37,35 @@ pub fn open(path: &Path) -> Result<Database, ReadError> {
         verify_checksum(&file)?;
     }
     Database::open(file)
+}
+
+/// Copies the database in a person's file, so that it can't change during a restore. All its pages must be there.
+pub(crate) fn copy(path: &Path) -> Result<File, ReadError> {
+    let original = open_regular(path)?;
+    let file = if has_at(&original, 0, &GZIP) { decompress(original) } else { receive(original) }?;
+    if !file.metadata()?.len().is_multiple_of(SECTOR_BYTES) {
+        file.set_len(verify_checksum(&file)?)?;
+    }
+    if used_bytes(&file) > Some(file.metadata()?.len()) {
+        return Err(incomplete());
+    }
+    Ok(file)
+}
+
+fn open_regular(path: &Path) -> Result<File, ReadError> {
+    if path.is_dir() {
+        return Err(ReadError::Unreadable(directory_advice(path)));
+    }
+    // Opening a pipe would wait, and a database can't be read from one.
+    if !path.metadata()?.is_file() {
+        return Err(ReadError::Unreadable("It isn't a regular file.".into()));
+    }
+    Ok(File::open(path)?)
+}
+
+fn has_at(file: &File, offset: u64, mark: &[u8]) -> bool {
+    let mut own = vec![0; mark.len()];
+    file.read_exact_at(&mut own, offset).is_ok() && own == mark
 }
 
 fn directory_advice(directory: &Path) -> String {
@@ -73,9 +94,14 @@ pub(crate) fn unpack_kops_backup(compressed: File) -> Result<File, ReadError> {
     Ok(file)
 }
 
-/// A small file can have gigabytes of zeros. So this only unpacks as much as the first pages say that the database has.
 fn decompress(compressed: File) -> Result<File, ReadError> {
-    let mut data = MultiGzDecoder::new(compressed);
+    receive(MultiGzDecoder::new(compressed))
+}
+
+/// Copies a database to a temporary file.
+///
+/// A small file can unpack to gigabytes of zeros. So this only reads as much as the first pages say that there is.
+fn receive(mut data: impl Read) -> Result<File, ReadError> {
     let file = tempfile::tempfile()?;
     let mut copy = |bytes_max| {
         let mut target = io::BufWriter::with_capacity(1 << 20, &file);
@@ -108,11 +134,7 @@ fn incomplete() -> ReadError {
 }
 
 fn not_a_database(file: &File) -> ReadError {
-    let has_at = |offset, mark: &[u8]| {
-        let mut own = vec![0; mark.len()];
-        file.read_exact_at(&mut own, offset).is_ok() && own == mark
-    };
-    ReadError::Damaged(match PACKED.iter().find(|(offset, mark, ..)| has_at(*offset, mark)) {
+    ReadError::Damaged(match PACKED.iter().find(|(offset, mark, ..)| has_at(file, *offset, mark)) {
         Some((.., format, command)) => format!(
             "The file is packed with {format}. Unpack it with {command}. Then name the snapshot, or the file \
              member/snap/db."

@@ -1,21 +1,23 @@
 //! Copies the database of a backup to a temporary file without a name, and finds out what is in it.
 
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 
 use etcd_backup_aws::{Aws, s3};
-use etcd_backup_core::backup::{Backup, BackupMetadata, Fault};
+use etcd_backup_core::backup::{Backup, BackupMetadata, Fault, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
-use etcd_backup_core::ids::{SnapshotId, is_valid_name};
+use etcd_backup_core::ids::{BackupId, SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::{BACKUP, BackupStore, minor_version, version};
 use etcd_backup_kubernetes::contents::Contents;
 use etcd_backup_kubernetes::object::{Unreadable, check};
 use etcd_data::ReadError;
 use etcd_data::database::{Database, Summary};
 use etcd_data::volume::{VolumeInfo, copy_database};
+use jiff::Timestamp;
 
 use crate::ebs_reader::EbsReader;
-use crate::file::{sha256, unpack_kops_backup};
+use crate::file::{self, sha256, unpack_kops_backup};
 use crate::state_store::etcd_version;
 use crate::{OpenError, run_blocking};
 
@@ -48,6 +50,21 @@ pub(crate) async fn kops_backup(aws: &Aws, store: &BackupStore, backup: Backup) 
     };
     let file = s3::download(aws, &store.location, &format!("{name}/etcd.backup.gz")).await?;
     Ok(run_blocking(move || examine(backup, unpack_kops_backup(file?)?, info)).await?)
+}
+
+/// Opens a person's file. Copying changes the time of a file, so that only counts if the data has none.
+pub(crate) fn local_file(path: &str) -> Result<OpenBackup, ReadError> {
+    let now = Timestamp::now();
+    let backup =
+        Backup { id: BackupId::File(path.into()), at: now, source: Source::File, member: None, is_pending: false };
+    let path = Path::new(path);
+    let mut opened = examine(backup, file::copy(path)?, VolumeInfo::default())?;
+    opened.metadata.etcd_version = opened.database.summary()?.etcd_version;
+    if opened.contents.written_at.is_none() {
+        opened.metadata.data_at = Timestamp::try_from(path.metadata()?.modified()?).unwrap_or(now).min(now);
+    }
+    opened.backup.at = opened.metadata.data_at;
+    Ok(opened)
 }
 
 /// Reads the whole database of a backup.

@@ -22,6 +22,8 @@ use crate::open::OpenBackup;
 const LACKING_MAX: SignedDuration = SignedDuration::from_mins(1);
 /// So many older backups may be too large for the disk. If more are, the database was that large, and has shrunk.
 const TOO_LARGE_MAX: usize = 3;
+/// So many backups are tried to find out which Kubernetes cluster a file would replace.
+const COMPARED_MAX: usize = 3;
 
 /// The backup to use.
 #[derive(Debug)]
@@ -60,6 +62,35 @@ pub async fn choose(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Ch
 pub async fn newest(catalog: &mut Catalog<'_>, selector: &Selector, part: Selection) -> Result<Choice, BackupError> {
     let base = stored(catalog, selector).await?;
     replayed(catalog, base, selector.at(), part).await
+}
+
+/// Opens a file, and compares it with the present Kubernetes cluster.
+pub async fn from_file(catalog: &mut Catalog<'_>, path: &str) -> Result<Choice, BackupError> {
+    let opened = catalog.open_file(path).await?;
+    let own = &opened.metadata;
+    let present = present_cluster(catalog).await.unwrap_or_default();
+    // The disk may only have room for the file and the new database.
+    catalog.kept = None;
+    let ids = own.kubernetes_id.as_ref().zip(present.kubernetes_id.as_ref());
+    let is_same = ids.map_or(own.is_same_etcd(&present), |(own, present)| own == present);
+    let warnings = [
+        (!is_same).then_some(BackupWarning::OtherCluster { is_certain: ids.is_some() }),
+        own.fault.map(BackupWarning::Faulty),
+        opened.contents.written_at.is_none().then_some(BackupWarning::TimeOfFile),
+        keys_missing_in(&present, own),
+    ];
+    Ok(Choice { opened, warnings: warnings.into_iter().flatten().collect() })
+}
+
+/// What is in the latest good backup. This never fails, because a file is the way out if backups can't be read.
+async fn present_cluster(catalog: &mut Catalog<'_>) -> Option<BackupMetadata> {
+    let completed = catalog.backups.filter(|backup| !backup.is_pending && is_from_before(backup, None));
+    for backup in completed.all.iter().take(COMPARED_MAX) {
+        if let Ok(Some(metadata)) = catalog.metadata(backup).await {
+            return Some(metadata.clone());
+        }
+    }
+    None
 }
 
 /// The state at a time after a backup.
@@ -161,13 +192,17 @@ async fn other_encryption_keys(
     let Next::Take(_, newest) = all.newest() else {
         return Ok(None);
     };
+    Ok(keys_missing_in(newest, chosen))
+}
+
+fn keys_missing_in(newest: &BackupMetadata, chosen: &BackupMetadata) -> Option<BackupWarning> {
     // Without any Secret, it doesn't show which keys the API server has.
     if newest.secrets == 0 && newest.encryption_keys.is_empty() {
-        return Ok(None);
+        return None;
     }
     let mut names = chosen.encryption_keys.clone();
     names.retain(|name| !newest.encryption_keys.contains(name));
-    Ok((!names.is_empty()).then_some(BackupWarning::OtherEncryptionKeys(names)))
+    (!names.is_empty()).then_some(BackupWarning::OtherEncryptionKeys(names))
 }
 
 /// Finds out whether etcd had lost its data before a backup.
@@ -249,7 +284,7 @@ async fn named(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Vec<Bac
     let found = match id {
         BackupId::Restore(restore) => rollback(catalog, restore).await?,
         BackupId::Snapshot(snapshot) => ec2::snapshots_by_id(catalog.aws, std::slice::from_ref(snapshot)).await?,
-        BackupId::Kops(_) => Vec::new(),
+        BackupId::Kops(_) | BackupId::File(_) => Vec::new(),
     };
     if found.is_empty() {
         let failure = catalog.state_store.failure.clone().map(Box::new);

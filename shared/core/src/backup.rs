@@ -92,6 +92,8 @@ pub enum Source {
     Volume(VolumeId),
     /// kops has written it to its state store.
     StateStore,
+    /// It is on the person's computer. Nothing says when it was taken, so its time is that of its data.
+    File,
     /// It is the result of replaying etcd's write-ahead log (WAL).
     Replay {
         /// The backup that the log is applied to.
@@ -109,6 +111,7 @@ impl Source {
         match self {
             Self::Volume(_) => "snapshot",
             Self::StateStore => "kops",
+            Self::File => "file",
             Self::Replay { .. } => "replay",
         }
     }

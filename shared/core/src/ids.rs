@@ -122,6 +122,8 @@ pub enum BackupId {
     Kops(SmolStr),
     /// The snapshots that this restore has taken of the volumes that it replaced.
     Restore(RestoreId),
+    /// A file on the person's computer, by its absolute path. Only `--file` names one, so `from_str` refuses it.
+    File(SmolStr),
 }
 
 impl BackupId {
@@ -164,7 +166,7 @@ impl TryFrom<String> for BackupId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
+        if text.starts_with('/') { Ok(Self::File(text.into())) } else { text.parse() }
     }
 }
 
@@ -178,7 +180,7 @@ impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Snapshot(id) => id.fmt(f),
-            Self::Kops(name) => f.pad(name),
+            Self::Kops(name) | Self::File(name) => f.pad(name),
             Self::Restore(id) => id.fmt(f),
         }
     }

@@ -10,10 +10,10 @@ use etcd_backup_aws::Aws;
 use etcd_backup_aws::ebs::{CALLS_MAX, Ebs, UNTIL_TAGS_COUNT};
 use etcd_backup_backups::file::{Hasher, sha256};
 use etcd_backup_backups::{BlocksChecksum, Catalog, EbsReader, OpenBackup, OpenError, run_blocking};
-use etcd_backup_core::backup::Source;
+use etcd_backup_core::backup::{BackupError, Source};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{MemberKey, SnapshotId};
-use etcd_backup_core::restore::{Checksums, NewVolume, Plan, Problem, Restore, Step};
+use etcd_backup_core::restore::{Checksums, NewVolume, Outdated, Plan, Problem, Restore, Step};
 use etcd_backup_kubernetes::key::is_restored;
 use etcd_data::ReadError;
 use etcd_data::database::write_database;
@@ -24,6 +24,7 @@ use futures::stream::{self, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use tokio::sync::{Mutex, mpsc};
 
+use super::outdated;
 use crate::drift::drift;
 use crate::{Context, tags};
 
@@ -41,6 +42,13 @@ pub static DISK: Mutex<()> = Mutex::const_new(());
 pub async fn open_backup(catalog: &mut Catalog<'_>, plan: &Plan) -> Result<OpenBackup, Problem> {
     let is_same =
         |opened: &OpenBackup| plan.metadata().is_some_and(|metadata| metadata.sha256 == opened.metadata.sha256);
+    if let Some(path) = &plan.event.file {
+        return match catalog.open_file(path).await {
+            Ok(opened) if is_same(&opened) => Ok(opened),
+            Ok(_) | Err(BackupError::FileDamaged { .. }) => Err(outdated(plan, Outdated::FileChanged)),
+            Err(error) => Err(error.into()),
+        };
+    }
     let opened = catalog.open(&plan.backup).await?;
     match (opened, catalog.state_store.outage()) {
         (Some(opened), _) if is_same(&opened) => Ok(opened),
@@ -54,8 +62,9 @@ pub async fn open_backup(catalog: &mut Catalog<'_>, plan: &Plan) -> Result<OpenB
 
 /// At most how many bytes a step sends and receives.
 pub fn bytes_to_transfer(step: &Step, restore: &Restore, has_backup: bool) -> u64 {
+    let must_download = !has_backup && restore.plan.event.file.is_none();
     let copies = match step {
-        Step::Write(members) => members.iter().filter(|key| key.is_main()).count() + usize::from(!has_backup),
+        Step::Write(members) => members.iter().filter(|key| key.is_main()).count() + usize::from(must_download),
         Step::ReadBack(_) => 1,
         _ => 0,
     };

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use etcd_backup_core::backup::{Backup, BackupMetadata};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
@@ -31,6 +31,12 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         DataSource::Backup(backup, data) => (backup.clone(), Some(Data::clone(data))),
         DataSource::Copies(copies) => (copy::check(copies, &keys, &mut warnings)?, None),
     };
+    if let (Source::File, Some(data)) = (&backup.source, &data)
+        && let Some(of_file) = &data.metadata.etcd_version
+        && minor_version(of_file) > minor_version(&data.etcd_version)
+    {
+        return Err(Problem::NewerEtcd { of_file: of_file.clone(), of_cluster: data.etcd_version.clone() });
+    }
     let members = members::replacements(situation, &keys, &mut warnings)?;
     warnings.extend(volumes::encryption_warning(situation, &members));
     if let (Some(data), Some(spec)) = (&data, situation.spec()) {
@@ -39,6 +45,8 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     if is_created_again(situation, &backup) {
         warnings.extend(encryption_config_warning(situation, &backup, data.as_ref()));
         warnings.push(Warning::NewKeys);
+    } else if warnings.iter().any(|warning| matches!(warning, Warning::Backup(BackupWarning::OtherCluster { .. }))) {
+        warnings.extend(encryption_config_warning(situation, &backup, data.as_ref()));
     }
     if situation.event.wants_newest() && has_older_copies(situation) {
         warnings.push(Warning::OlderCopies);

@@ -22,7 +22,10 @@ pub fn keys(situation: &Situation) -> Result<BTreeSet<MemberKey>, Problem> {
     if let DataSource::Backup(_, data) = &situation.source
         && main.is_empty()
     {
-        main.extend(data.metadata.members.iter().map(|name| MemberKey::new(MAIN, name)));
+        // A file may be of a cluster with other members.
+        let backups = &situation.backups;
+        let own = situation.event.file.as_ref().and(backups.all.iter().find_map(|backup| backups.metadata(backup)));
+        main.extend(own.unwrap_or(&data.metadata).members.iter().map(|name| MemberKey::new(MAIN, name)));
     }
     if main.is_empty() {
         return Err(Problem::MembersUnknown);

@@ -3,7 +3,7 @@
 
 use etcd_backup_core::backup::{BackupMetadata, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
-use etcd_backup_core::format::{count, duration, list, to_the_second, utc, with_age};
+use etcd_backup_core::format::{count, duration, list, sanitize, to_the_second, utc, with_age};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
 use etcd_backup_core::restore::{Drift, Plan, Reason, Restore, Stage, SurvivingData, Warning};
 use etcd_backup_core::shell::ShellCommand;
@@ -179,6 +179,7 @@ fn backup_row(plan: &Plan, time: &str) -> Row {
     let source = match &plan.backup.source {
         Source::Volume(_) => format!("snapshot {id}"),
         Source::StateStore => format!("by kops ({id})"),
+        Source::File => format!("file {}", sanitize(&id.to_string())),
         Source::Replay { log, .. } => format!("replayed from {id} with the log in {}", log.id),
     };
     ("Backup", format!("{time}, {source}"))

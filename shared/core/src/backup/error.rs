@@ -34,6 +34,14 @@ pub enum BackupError {
     SnapshotArchived(SnapshotId),
     SnapshotUntagged(SnapshotId),
     SnapshotOfOtherCluster(SnapshotId),
+    FileUnreadable {
+        path: String,
+        reason: String,
+    },
+    FileDamaged {
+        path: String,
+        reason: String,
+    },
     DiskTooSmall(Box<SmallDisk>),
     DiskFailed(String),
 }
@@ -77,7 +85,8 @@ impl BackupError {
             }
             UnknownRestore(_) => ErrorKind::RestoreNotFound,
             DiskTooSmall(_) => ErrorKind::DiskTooSmall,
-            DiskFailed(_) => ErrorKind::FileError,
+            FileDamaged { .. } => ErrorKind::BackupDamaged,
+            FileUnreadable { .. } | DiskFailed(_) => ErrorKind::FileError,
         }
     }
 
@@ -132,6 +141,9 @@ impl BackupError {
                  backups:\n{}",
                 shell.etcd_backup("list", cluster)
             ),
+            Self::FileUnreadable { path, reason } | Self::FileDamaged { path, reason } => {
+                format!("{} can't be restored: {}", sanitize(path), sanitize(reason))
+            }
             Self::DiskTooSmall(disk) => disk.text(request),
             Self::DiskFailed(reason) => format!("A temporary file can't be written or read: {}", sanitize(reason)),
         }

@@ -21,6 +21,9 @@ pub enum BackupWarning {
     FromFuture(Truncated<BackupId, 3>),
     OtherEncryptionKeys(Vec<String>),
     EncryptionKeysUnchecked(Vec<String>),
+    // A file
+    OtherCluster { is_certain: bool },
+    TimeOfFile,
 }
 
 impl BackupWarning {
@@ -71,6 +74,20 @@ impl BackupWarning {
                 list(names),
                 more("kms")
             ),
+            Self::OtherCluster { is_certain } => format!(
+                "{} controllers will act on the other cluster's volumes, load balancers and DNS records. Only restore \
+                 it if that cluster no longer runs.\n{}",
+                if *is_certain {
+                    "The file is of another Kubernetes cluster than the present one. Its"
+                } else {
+                    "No backup shows whether the file is of another Kubernetes cluster than the present one. If so, its"
+                },
+                more("disaster-recovery")
+            ),
+            Self::TimeOfFile => {
+                "No object shows the time of the data, so the plan has that of the file. The data may be older."
+                    .to_owned()
+            }
         }
     }
 }

@@ -50,6 +50,9 @@ pub struct Event {
     /// This backup, or the state that the restore with this id has replaced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub backup: Option<BackupId>,
+    /// The absolute path of a file with the data. Only the command handles such an event.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub file: Option<String>,
     /// Whether to copy the volumes as they are, instead of writing the data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copy: bool,
@@ -93,6 +96,8 @@ impl Event {
         let takes_id = has_action && matches!(self.action, Restore | Status | Cancel);
         Some(if self.backup.is_some() && self.at.is_some() {
             "backup can't be combined with at, because it names a single backup"
+        } else if matches!(self.backup, Some(BackupId::File(_))) {
+            "backup: expected the id of a backup or of a restore, not a path"
         } else if self.copy && self.backup.is_some() && self.named_restore().is_none() {
             "copy needs a snapshot of every member. To copy the volumes that a restore has replaced, write its id in \
              the field backup. Otherwise use at instead of backup"
@@ -169,6 +174,7 @@ impl Event {
         command
             .optional("--at", self.at)
             .optional("--backup", self.backup.as_ref())
+            .optional("--file", self.file.as_ref())
             .flag("--copy", self.copy)
             .optional("--kms-key", self.kms_key_id.as_ref())
             .optional("--id", self.restore_id.as_ref())
@@ -179,7 +185,7 @@ impl Event {
 
     /// Whether it asks for the newest backup, and not for a certain one.
     pub fn wants_newest(&self) -> bool {
-        self.at.is_none() && self.backup.is_none()
+        self.at.is_none() && self.backup.is_none() && self.file.is_none()
     }
 }
 
@@ -197,7 +203,7 @@ mod tests {
             Event::read(&event).unwrap_err().to_string()
         };
         let at = "2026-11-22T00:00:00Z";
-        insta::assert_snapshot!(error(json!({"control_plane_nodes": "replace"})), @"control_plane_nodes: unknown field `control_plane_nodes`, expected one of `cluster`, `action`, `at`, `backup`, `copy`, `zones`, `kms_key_id`, `restore_id`, `all`");
+        insta::assert_snapshot!(error(json!({"control_plane_nodes": "replace"})), @"control_plane_nodes: unknown field `control_plane_nodes`, expected one of `cluster`, `action`, `at`, `backup`, `file`, `copy`, `zones`, `kms_key_id`, `restore_id`, `all`");
         insta::assert_snapshot!(error(json!({"action": "undo"})), @"action: unknown variant `undo`, expected one of `list`, `plan`, `check`, `restore`, `status`, `cancel`, `drill`, `backup`");
         insta::assert_snapshot!(error(json!({"cluster": "*"})), @"cluster: expected the cluster's name, for example k8s.mycompany.tld");
         insta::assert_snapshot!(error(json!({"backup": "snap-1", "at": at})), @"backup can't be combined with at, because it names a single backup");

@@ -28,6 +28,10 @@ pub enum Problem {
     Deleted(Box<Deletion>),
     TooFewCopies(Vec<MemberKey>),
     EtcdVersionUnknown,
+    NewerEtcd {
+        of_file: String,
+        of_cluster: String,
+    },
     // The members
     MembersUnknown,
     PlanTooLarge,
@@ -73,6 +77,8 @@ pub enum Outdated {
     OtherVolumes,
     #[strum(to_string = "has a backup that no longer exists, can't be read, or has other data by now")]
     OtherData,
+    #[strum(to_string = "is for a file that has changed since")]
+    FileChanged,
 }
 
 impl From<AwsError> for Problem {
@@ -137,6 +143,7 @@ impl Problem {
             Backup(error) => error.kind(),
             StateStore(_) => ErrorKind::StateStoreUnsafe,
             TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
+            NewerEtcd { .. } => ErrorKind::BackupDamaged,
             UnknownMember(..) | NoNodeInZone { .. } | NothingToBackUp => ErrorKind::InvalidEvent,
             Deleted(deletion) if deletion.other_region().is_some() => ErrorKind::ClusterNotFound,
             Deleted(deletion) if matches!(deletion.files, Files::Lost(_)) => ErrorKind::StateStoreUnsafe,
@@ -192,6 +199,10 @@ impl Problem {
                  --state, or in the stack's parameter StateStore, and try again."
                     .to_owned()
             }
+            Self::NewerEtcd { of_file, of_cluster } => format!(
+                "The file is from etcd {of_file}, but {cluster} runs etcd {of_cluster}. Upgrade the cluster to etcd \
+                 {of_file} with kops, and try again."
+            ),
             Self::MembersUnknown => format!(
                 "It is unknown which etcd members {cluster} has. Create blank volumes, and try again:\n{}",
                 ShellCommand::kops_update(cluster)

@@ -73,7 +73,7 @@ pub struct Progress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChosenBackup {
     pub id: BackupId,
-    /// `snapshot`, `kops` or `replay`.
+    /// `snapshot`, `kops`, `replay` or `file`.
     pub kind: String,
     /// When it was taken, or the time that a replay has reached.
     pub at: Timestamp,
