@@ -31,7 +31,7 @@ from harness.aws import SCHEDULED_EVENT, Aws
 from harness.command import Command
 from harness.emulated_aws.aws import OPERATIONS
 from harness.emulated_aws.call import Answer, Call
-from harness.fleet import FULL_SIZE
+from harness.fleet import FULL_SIZE, Cluster
 from harness.history import snapshot_of
 from harness.images import put_on
 from harness.small_disk import small_disk
@@ -85,22 +85,15 @@ def restore(aws: Aws) -> None:
 
     If Lambda's disk is too small, the command does the work.
     """
-    size = os.environ.get("SIZE") or "1GiB"
-    if not (match := re.fullmatch(r"(\d+) ?([MG])iB", size)):
-        sys.exit("SIZE: expected a size like 300MiB or 8GiB")
+    size, size_bytes = database_size()
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         try:
             aws.settings["TMPDIR"] = str(stack.enter_context(small_disk(LAMBDA_DISK_MIB)))
         except pytest.skip.Exception as reason:
             print(f"restore: the function's disk has no limit, because {reason}.")
         stack.enter_context(patch.object(aws, "wait", partial(aws.wait, real_seconds=3 * 3600)))
-        image = large_database.volume(Path(directory), int(match[1]) << {"M": 20, "G": 30}[match[2]])
-        cluster = aws.cluster(etcd_clusters=("main",), volume=FULL_SIZE)
-        put_on(aws, cluster, dict.fromkeys(cluster.volumes, image))
-        cluster.back_up()
-        cluster.lose_volumes()
-        aws.call_seconds = 0.002  # calls run in parallel
-        aws.after_each_call.append(forget_block)
+        image = large_database.volume(Path(directory), size_bytes)
+        cluster = lost_cluster(aws, image)
         event, began = {"cluster": cluster.name}, time.perf_counter()
         try:
             aws.invoke("restore", {**event, "action": "plan"})
@@ -122,11 +115,54 @@ def restore(aws: Aws) -> None:
         report(f"restore{' --local' if refusal else ''}: three members, {written} MiB written", duration, peak)
 
 
-def restore_locally(aws: Aws, cluster: str, directory: str) -> tuple[Any, int]:
+def file(aws: Aws) -> None:
+    """The command restores the same data to the same cluster, from a backup and from a file."""
+    size, size_bytes = database_size()
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        patch.object(aws, "wait", partial(aws.wait, real_seconds=3 * 3600)),
+    ):
+        image, path = large_database.volume(Path(directory), size_bytes), f"{directory}/etcd.db"
+        run = aws.command("download", lost_cluster(aws, image).name, path, environment={"TMPDIR": directory})
+        assert run.returncode == 0, run
+
+        def measure(*options: str) -> tuple[float, int]:
+            aws.reset()
+            aws.has_stack = False
+            cluster, began = lost_cluster(aws, image), time.perf_counter()
+            answer, peak = restore_locally(aws, cluster.name, directory, *options)
+            assert answer.get("stage") == "done", answer
+            return time.perf_counter() - began, peak
+
+        (usual, usual_peak), (duration, peak) = measure(), measure("--file", path)
+    report(f"file: restore --local of a backup with {size}", usual, usual_peak)
+    report(f"  --file: {duration / usual:.2f} times the time, {peak / usual_peak:.2f} times the memory", duration, peak)
+
+
+def database_size() -> tuple[str, int]:
+    """SIZE as it was written, and in bytes."""
+    size = os.environ.get("SIZE") or "1GiB"
+    if not (match := re.fullmatch(r"(\d+) ?([MG])iB", size)):
+        sys.exit("SIZE: expected a size like 300MiB or 8GiB")
+    return size, int(match[1]) << {"M": 20, "G": 30}[match[2]]
+
+
+def lost_cluster(aws: Aws, image: Path) -> Cluster:
+    """Only a snapshot of this image is left of each of its three members."""
+    cluster = aws.cluster(etcd_clusters=("main",), volume=FULL_SIZE)
+    put_on(aws, cluster, dict.fromkeys(cluster.volumes, image))
+    cluster.back_up()
+    cluster.lose_volumes()
+    aws.call_seconds = 0.002  # calls run in parallel
+    aws.after_each_call.append(forget_block)
+    return cluster
+
+
+def restore_locally(aws: Aws, cluster: str, directory: str, *options: str) -> tuple[Any, int]:
     """The answer of the command, and its peak memory in KiB at its last call to EC2."""
     peaks = []
     aws.after_each_call.append(lambda call: call.service == "ec2" and peaks.append(peak_kib(aws, "etcd-backup")))
-    run = aws.command("restore", cluster, "--local", "--yes", "-o", "json", environment={"TMPDIR": directory})
+    run = aws.command("restore", cluster, "--local", "--yes", "-o", "json", *options, environment={"TMPDIR": directory})
     return json.loads(run.stdout), peaks[-1]
 
 
@@ -371,7 +407,7 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 def main() -> None:
     lambda_runtime.binary = lambda name: lambda_runtime.ROOT / "target/release" / name
     patch("harness.command.binary", lambda_runtime.binary).start()
-    parts = {part.__name__: part for part in (cold_start, plan, restore, audit, velero, objects, replay, history)}
+    parts = {part.__name__: part for part in (cold_start, plan, restore, file, audit, velero, objects, replay, history)}
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()
