@@ -5,6 +5,7 @@ one.
 much memory for the function's disk.
 
 The emulated AWS answers at once. Calls to the real AWS take longer, for the functions and for the alternatives.
+Seconds depend on the machine, so a time is only compared with another one of the same run.
 """
 
 import json
@@ -278,7 +279,7 @@ def objects(_: Aws) -> None:
         duration, peak, printed = fastest_run(command, *arguments)
         assert is_right(printed), printed[:1000]
         verdict = "within" if duration <= factor * limit and peak * 1024 < 200e6 else "NOT WITHIN"
-        report(f"  {what}: {verdict} {factor * limit:.2f} s and 200 MB", duration, peak)
+        report(f"  {what}: ratio {duration / limit:.2f}, {verdict} {factor} and 200 MB", duration, peak)
 
 
 def replay(aws: Aws, megabytes: int = 500, log_megabytes: int = 320) -> None:
@@ -320,8 +321,8 @@ def replay(aws: Aws, megabytes: int = 500, log_megabytes: int = 320) -> None:
     assert at - timedelta(seconds=25) <= renewed <= at, (renewed, at)
     print(f"replay: processor time with a log of {log_megabytes} MB on a database of {megabytes} MB")
     report("  get, which reads one snapshot", plain, plain_peak)
-    verdict = "within" if duration <= 10 and peak * 1024 < 300e6 else "NOT WITHIN"
-    report(f"  get --at, the whole command: {verdict} 10 s and 300 MB", duration, peak)
+    verdict = "within" if peak * 1024 < 300e6 else "NOT WITHIN"
+    report(f"  get --at: {duration / plain:.2f} times as long, {verdict} 300 MB", duration, peak)
 
 
 def history(aws: Aws) -> None:
