@@ -121,6 +121,7 @@ def test_the_guide_brings_a_cluster_back_in_an_empty_account(aws, cluster):
     aws.reset()
     aws.has_stack, bucket, s3 = False, "my-new-kops-state", aws.boto("s3")
     s3.create_bucket(Bucket=bucket, CreateBucketConfiguration={"LocationConstraint": aws.region})
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     run_with_real_cli(bring_back.replace("eu-west-1", aws.region), aws.environment_of("person"))
     copied = {file["Key"].split("/")[1] for file in s3.list_objects_v2(Bucket=bucket)["Contents"]}
     assert copied == {"pki", "cluster-completed.spec"}
@@ -130,6 +131,8 @@ def test_the_guide_brings_a_cluster_back_in_an_empty_account(aws, cluster):
         s3.delete_object(**file)
 
     [policy] = blocks("docs/guides/security.md", "Run without a stack", "json")
+    aws.allow("etcd-backup", [json.loads(policy)])
+    assert "AccessDenied" in answer_of(aws, f"restore --file own.db --state s3://{bucket}", 1)["errorMessage"]
     aws.allow("etcd-backup", [json.loads(policy.replace("my-kops-state", bucket))])
     printed = " ".join(run_bash(aws, "aws() { :; }\n" + bring_back + restore, typed=f"{NAME}\n").split())
     assert "No backup shows" in printed and OTHER_CLUSTER in printed and "etcd is healthy" in printed

@@ -176,7 +176,7 @@ async fn etcd_version(aws: &Aws, catalog: &mut Catalog<'_>) -> Result<String, Pr
             return Ok(version);
         }
     }
-    Err(Problem::EtcdVersionUnknown)
+    Err(catalog.state_store.failure.clone().map_or(Problem::EtcdVersionUnknown, Problem::Aws))
 }
 
 /// The ARNs of the KMS keys that the event and the spec name, because EBS accepts nothing else.
