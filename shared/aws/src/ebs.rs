@@ -12,6 +12,7 @@ use std::time::Duration;
 use aws_config::retry::RetryConfig;
 use aws_config::stalled_stream_protection::StalledStreamProtectionConfig;
 use aws_config::timeout::TimeoutConfig;
+use aws_lc_rs::digest::{SHA256, digest};
 use aws_sdk_ebs::Client;
 use aws_sdk_ebs::types::{ChecksumAlgorithm, Status, Tag};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
@@ -25,7 +26,6 @@ use etcd_backup_core::error::{AwsError, Cause};
 use etcd_backup_core::ids::SnapshotId;
 use futures::TryFutureExt;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -232,7 +232,7 @@ impl Ebs {
 }
 
 fn checksum(block: &[u8]) -> String {
-    base64::encode(Sha256::digest(block))
+    base64::encode(digest(&SHA256, block))
 }
 
 /// Makes a call that writes to a snapshot that was just started, and repeats it until that and its tags exist.

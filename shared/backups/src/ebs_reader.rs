@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 
+use aws_lc_rs::digest::{Context, Digest, SHA256, digest};
 use etcd_backup_aws::Aws;
 use etcd_backup_aws::ebs::{BLOCK_BYTES, Block, CALLS_MAX, Ebs};
 use etcd_backup_core::error::AwsError;
@@ -14,7 +15,6 @@ use etcd_data::volume::ReadVolume;
 use futures::future::{RemoteHandle, Shared};
 use futures::{FutureExt, TryFutureExt};
 use lru::LruCache;
-use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 
 use crate::{OpenError, run_blocking};
@@ -46,27 +46,27 @@ type Fetch = Shared<RemoteHandle<Result<Arc<Vec<u8>>, AwsError>>>;
 
 /// One checksum for the blocks of a snapshot, which may be added in any order.
 #[derive(Default)]
-pub struct BlocksChecksum(BTreeMap<u64, Option<[u8; 32]>>);
+pub struct BlocksChecksum(BTreeMap<u64, Option<Digest>>);
 
 impl BlocksChecksum {
     /// Adds a block, unless it has been added before.
     pub fn add(&mut self, index: u64, block: &[u8]) {
         // EBS needn't list a block that has only zeros.
         static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
-        let checksum = || (block != ZEROS).then(|| Sha256::digest(block).into());
+        let checksum = || (block != ZEROS).then(|| digest(&SHA256, block));
         self.0.entry(index).or_insert_with(checksum);
     }
 
     /// A SHA-256 in hexadecimal digits.
     pub fn finish(&self) -> String {
-        let mut all = Sha256::new();
+        let mut all = Context::new(&SHA256);
         for (index, checksum) in &self.0 {
             if let Some(checksum) = checksum {
-                all.update(index.to_be_bytes());
-                all.update(checksum);
+                all.update(&index.to_be_bytes());
+                all.update(checksum.as_ref());
             }
         }
-        hex::encode(all.finalize())
+        hex::encode(all.finish())
     }
 }
 

@@ -5,10 +5,10 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use etcd_data::ReadError;
 use etcd_data::database::{Database, FILE_BYTES_MAX, used_bytes};
 use flate2::read::MultiGzDecoder;
-use sha2::{Digest, Sha256};
 
 /// In a snapshot by `etcdctl` and in a backup of kops, the SHA-256 of the database is behind it.
 const CHECKSUM_BYTES: u64 = 32;
@@ -28,28 +28,33 @@ const UNUSED_BYTES_MAX: u64 = 32 << 20;
 
 /// Opens a person's file: a snapshot by `etcdctl`, or a database. Either may be compressed with gzip, as kops does.
 pub fn open(path: &Path) -> Result<Database, ReadError> {
-    let mut file = open_regular(path)?;
+    let file = open_regular(path)?;
     if has_at(&file, 0, &GZIP) {
-        file = decompress(file)?;
+        return Database::open(receive(MultiGzDecoder::new(file))?.file);
     }
     used_bytes(&file).ok_or_else(|| not_a_database(&file))?;
     if file.metadata()?.len() % SECTOR_BYTES == CHECKSUM_BYTES {
-        verify_checksum(&file)?;
+        Hasher::copy(&file, u64::MAX, io::sink())?.verify()?;
     }
     Database::open(file)
 }
 
+/// A database in a temporary file.
+pub(crate) struct Copied {
+    pub file: File,
+    /// In hexadecimal digits.
+    pub sha256: String,
+    had_checksum: bool,
+}
+
 /// Copies the database in a person's file, so that it can't change during a restore. All its pages must be there.
-pub(crate) fn copy(path: &Path) -> Result<File, ReadError> {
+pub(crate) fn copy(path: &Path) -> Result<Copied, ReadError> {
     let original = open_regular(path)?;
-    let file = if has_at(&original, 0, &GZIP) { decompress(original) } else { receive(original) }?;
-    if !file.metadata()?.len().is_multiple_of(SECTOR_BYTES) {
-        file.set_len(verify_checksum(&file)?)?;
-    }
-    if used_bytes(&file) > Some(file.metadata()?.len()) {
+    let copied = if has_at(&original, 0, &GZIP) { receive(MultiGzDecoder::new(original)) } else { receive(original) }?;
+    if used_bytes(&copied.file) > Some(copied.file.metadata()?.len()) {
         return Err(incomplete());
     }
-    Ok(file)
+    Ok(copied)
 }
 
 fn open_regular(path: &Path) -> Result<File, ReadError> {
@@ -78,33 +83,27 @@ fn directory_advice(directory: &Path) -> String {
 
 /// Writes a database as `etcdctl snapshot save` does. Returns how many bytes that are.
 pub fn write_snapshot(database: &Database, target: &mut File) -> io::Result<u64> {
-    let mut file = database.file();
+    let file = database.file();
     let bytes = file.metadata()?.len() / SECTOR_BYTES * SECTOR_BYTES;
-    let checksum = sha256_of_start(file, bytes)?;
-    file.rewind()?;
-    io::copy(&mut file.take(bytes), target)?;
-    target.write_all(&checksum)?;
+    let checksum = Hasher::copy(file, bytes, &mut *target)?.sectors.finish();
+    target.write_all(checksum.as_ref())?;
     Ok(bytes + CHECKSUM_BYTES)
 }
 
 /// The database in `etcd.backup.gz`.
-pub(crate) fn unpack_kops_backup(compressed: File) -> Result<File, ReadError> {
-    let file = decompress(compressed)?;
-    file.set_len(verify_checksum(&file)?)?;
-    Ok(file)
+pub(crate) fn unpack_kops_backup(compressed: File) -> Result<Copied, ReadError> {
+    let copied = receive(MultiGzDecoder::new(compressed))?;
+    if copied.had_checksum { Ok(copied) } else { Err(incomplete()) }
 }
 
-fn decompress(compressed: File) -> Result<File, ReadError> {
-    receive(MultiGzDecoder::new(compressed))
-}
-
-/// Copies a database to a temporary file.
+/// Copies a database to a temporary file. If a checksum follows, this verifies it, and leaves it out.
 ///
 /// A small file can unpack to gigabytes of zeros. So this only reads as much as the first pages say that there is.
-fn receive(mut data: impl Read) -> Result<File, ReadError> {
+fn receive(mut data: impl Read) -> Result<Copied, ReadError> {
     let file = tempfile::tempfile()?;
+    let mut hasher = Hasher::new(&file);
     let mut copy = |bytes_max| {
-        let mut target = io::BufWriter::with_capacity(1 << 20, &file);
+        let mut target = io::BufWriter::with_capacity(1 << 20, &mut hasher);
         match io::copy(&mut (&mut data).take(bytes_max), &mut target) {
             Ok(_) => Ok(target.flush()?),
             // If the disk is full, the backup may still be good.
@@ -115,18 +114,13 @@ fn receive(mut data: impl Read) -> Result<File, ReadError> {
     copy(1 << 20)?;
     let used = used_bytes(&file).ok_or_else(|| not_a_database(&file))?;
     copy(used.saturating_add(UNUSED_BYTES_MAX).min(FILE_BYTES_MAX))?;
-    Ok(file)
-}
-
-/// Checks the checksum behind a database. Returns the size of the database in bytes.
-fn verify_checksum(file: &File) -> Result<u64, ReadError> {
-    let bytes = file.metadata()?.len().saturating_sub(CHECKSUM_BYTES);
-    let mut checksum = [0; CHECKSUM_BYTES as usize];
-    file.read_exact_at(&mut checksum, bytes)?;
-    if sha256_of_start(file, bytes)? != checksum {
-        return Err(incomplete());
+    let had_checksum = !hasher.rest.is_empty();
+    if had_checksum {
+        hasher.verify()?;
+        file.set_len(file.metadata()?.len() - CHECKSUM_BYTES)?;
     }
-    Ok(bytes)
+    let sha256 = hex::encode(hasher.sectors.finish());
+    Ok(Copied { file, sha256, had_checksum })
 }
 
 fn incomplete() -> ReadError {
@@ -145,34 +139,52 @@ fn not_a_database(file: &File) -> ReadError {
 
 /// The SHA-256 of a whole file, in hexadecimal digits.
 pub fn sha256(file: &File) -> io::Result<String> {
-    sha256_of_start(file, u64::MAX).map(hex::encode)
+    Hasher::copy(file, u64::MAX, io::sink()).map(Hasher::finish)
 }
 
-fn sha256_of_start(mut file: &File, bytes: u64) -> io::Result<[u8; 32]> {
-    let mut hasher = Hasher::default();
-    file.rewind()?;
-    io::copy(&mut io::BufReader::with_capacity(1 << 20, file.take(bytes)), &mut hasher)?;
-    Ok(hasher.0.finalize().into())
+/// Computes the SHA-256 of what is written through it.
+pub struct Hasher<W> {
+    target: W,
+    sectors: Context,
+    /// What follows the last whole sector. It isn't hashed yet, because it may be the checksum.
+    rest: Vec<u8>,
 }
 
-/// Computes the SHA-256 of what is written to it.
-#[derive(Default)]
-pub struct Hasher(Sha256);
+impl<W: Write> Hasher<W> {
+    pub fn new(target: W) -> Self {
+        Self { target, sectors: Context::new(&SHA256), rest: Vec::new() }
+    }
 
-impl Hasher {
-    /// The SHA-256 in hexadecimal digits.
-    pub fn finish(self) -> String {
-        hex::encode(self.0.finalize())
+    /// Writes the first bytes of a file through a new one.
+    fn copy(mut file: &File, bytes: u64, target: W) -> io::Result<Self> {
+        let mut hasher = Self::new(target);
+        file.rewind()?;
+        io::copy(&mut io::BufReader::with_capacity(1 << 20, file.take(bytes)), &mut hasher)?;
+        Ok(hasher)
+    }
+
+    /// Checks that the data has ended with its checksum.
+    fn verify(&self) -> Result<(), ReadError> {
+        if self.sectors.clone().finish().as_ref() == self.rest { Ok(()) } else { Err(incomplete()) }
+    }
+
+    /// The SHA-256 of all data, in hexadecimal digits.
+    pub fn finish(mut self) -> String {
+        self.sectors.update(&self.rest);
+        hex::encode(self.sectors.finish())
     }
 }
 
-impl Write for Hasher {
+impl<W: Write> Write for Hasher<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.update(bytes);
+        self.target.write_all(bytes)?;
+        self.rest.extend_from_slice(bytes);
+        let whole = self.rest.len() - self.rest.len() % SECTOR_BYTES as usize;
+        self.sectors.update(self.rest.drain(..whole).as_slice());
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        self.target.flush()
     }
 }

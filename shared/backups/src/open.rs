@@ -17,7 +17,7 @@ use etcd_data::volume::{VolumeInfo, copy_database};
 use jiff::Timestamp;
 
 use crate::ebs_reader::EbsReader;
-use crate::file::{self, sha256, unpack_kops_backup};
+use crate::file::{self, Hasher, unpack_kops_backup};
 use crate::state_store::etcd_version;
 use crate::{OpenError, run_blocking};
 
@@ -35,9 +35,11 @@ pub struct OpenBackup {
 
 pub(crate) async fn snapshot(aws: &Aws, id: &SnapshotId, backup: Backup) -> Result<OpenBackup, OpenError> {
     EbsReader::read(aws, id, move |volume| {
-        let mut file = tempfile::tempfile()?;
-        let info = copy_database(volume, &mut file)?;
-        examine(backup, file, info)
+        let file = tempfile::tempfile()?;
+        let mut hasher = Hasher::new(&file);
+        let info = copy_database(volume, &mut hasher)?;
+        let sha256 = hasher.finish();
+        examine(backup, file, sha256, info)
     })
     .await
 }
@@ -49,7 +51,11 @@ pub(crate) async fn kops_backup(aws: &Aws, store: &BackupStore, backup: Backup) 
         ..VolumeInfo::default()
     };
     let file = s3::download(aws, &store.location, &format!("{name}/etcd.backup.gz")).await?;
-    Ok(run_blocking(move || examine(backup, unpack_kops_backup(file?)?, info)).await?)
+    let opened = run_blocking(move || {
+        let copied = unpack_kops_backup(file?)?;
+        examine(backup, copied.file, copied.sha256, info)
+    });
+    Ok(opened.await?)
 }
 
 /// Opens a person's file. Copying changes the time of a file, so that only counts if the data has none.
@@ -58,7 +64,8 @@ pub(crate) fn local_file(path: &str) -> Result<OpenBackup, ReadError> {
     let backup =
         Backup { id: BackupId::File(path.into()), at: now, source: Source::File, member: None, is_pending: false };
     let path = Path::new(path);
-    let mut opened = examine(backup, file::copy(path)?, VolumeInfo::default())?;
+    let copied = file::copy(path)?;
+    let mut opened = examine(backup, copied.file, copied.sha256, VolumeInfo::default())?;
     opened.metadata.etcd_version = opened.database.summary()?.etcd_version;
     if opened.contents.written_at.is_none() {
         opened.metadata.data_at = Timestamp::try_from(path.metadata()?.modified()?).unwrap_or(now).min(now);
@@ -68,9 +75,8 @@ pub(crate) fn local_file(path: &str) -> Result<OpenBackup, ReadError> {
 }
 
 /// Reads the whole database of a backup.
-pub(crate) fn examine(backup: Backup, file: File, info: VolumeInfo) -> Result<OpenBackup, ReadError> {
+pub(crate) fn examine(backup: Backup, file: File, sha256: String, info: VolumeInfo) -> Result<OpenBackup, ReadError> {
     let size_bytes = file.metadata()?.len();
-    let sha256 = sha256(&file)?;
     let database = Arc::new(Database::open(file)?);
     let at = backup.at;
     let summary = database.summary()?;

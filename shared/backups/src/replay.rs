@@ -17,6 +17,7 @@ use etcd_data::volume::{VolumeInfo, copy_database};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::ebs_reader::EbsReader;
+use crate::file::sha256;
 use crate::open::{OpenBackup, examine};
 use crate::{OpenError, run_blocking};
 
@@ -147,7 +148,8 @@ impl Replay {
             let is_kept = |key: &[u8]| is_needed(key) || key == b"/registry/namespaces/kube-system";
             history.write_database(history.live_at(revision).filter(|one| is_kept(&one.key)), revision, &file)?;
             drop(history);
-            examine(backup, file, info)
+            let sha256 = sha256(&file)?;
+            examine(backup, file, sha256, info)
         })
         .await
     }

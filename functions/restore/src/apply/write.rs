@@ -196,7 +196,7 @@ pub async fn read_back(aws: &Aws, restore: &mut Restore, key: &MemberKey) -> Res
     let snapshot = new.snapshot.as_ref().expect("it is written");
     let read = || {
         EbsReader::read(aws, snapshot, |volume| {
-            let mut hasher = Hasher::default();
+            let mut hasher = Hasher::new(io::sink());
             let (_, blocks) = volume.with_checksum(|| copy_database(volume, &mut hasher))?;
             let database = hasher.finish();
             Ok(Checksums { database, blocks })
