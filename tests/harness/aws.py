@@ -12,9 +12,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from harness import written_volume
+from harness import template, written_volume
 from harness.command import QUESTION, Command
 from harness.emulated_aws.aws import EmulatedAws
+from harness.emulated_aws.permissions import read_policies
 from harness.fleet import Cluster, make_cluster, make_kops_fleet
 from harness.invariants import event_to_apply
 from harness.lambda_runtime import ROOT, Function, FunctionError, Invocation
@@ -146,6 +147,7 @@ class Aws(EmulatedAws):
             if function.is_running() and not function.is_working() and function.settings == settings:
                 return function
         started.append(Function(self, name, settings))
+        self.role_permissions[started[-1].access_key_id] = read_policies(template.policies(name, settings))
         return started[-1]
 
     def environment_of(self, program: str) -> dict[str, str]:

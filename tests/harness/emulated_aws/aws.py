@@ -151,6 +151,8 @@ class EmulatedAws:
         self.policies: dict[str, dlm.Policy] = {}
         # How long after its scheduled time a run of DLM begins: at least and at most. In reality, it may take an hour.
         self.dlm_delay_seconds = (120, 300)
+        # Whether a schedule only begins at its next start time, however short its interval is. AWS doesn't say.
+        self.dlm_awaits_start_time = False
         # The final states of DLM's next snapshots of a volume: "completed", "pending", "error" or "missing".
         self.planned_snapshots: dict[str, list[str]] = {}
 
@@ -158,7 +160,9 @@ class EmulatedAws:
         self.messages: list[dict[str, Any]] = []
         self.violations: list[dict[str, Any]] = []
         self._known_duplicates: set[str] = set()
-        # By function name.
+        # By access key: what the template allows each process of a function.
+        self.role_permissions: dict[str, Permissions] = {}
+        # By function name: what a test allows instead.
         self.permissions: dict[str, Permissions] = {}
         self._faults: list[Fault] = []
         self._actions: list[tuple[int, str, Callable[[], object]]] = []
@@ -372,7 +376,8 @@ class EmulatedAws:
             return
         faults = [fault for fault in self._faults if fault.applies_to(call)]
         errors = [fault.error for fault in faults if fault.error]
-        answer = answer_of_error(call, errors[0]) if errors else self._answer(call, self.permissions.get(function.name))
+        permissions = self.permissions.get(function.name) or self.role_permissions.get(call.access_key_id)
+        answer = answer_of_error(call, errors[0]) if errors else self._answer(call, permissions)
         self.clock.move_to(call.at + timedelta(seconds=call.listed * self.listed_item_seconds - self.call_seconds))
         self._note_violations(call)
         self._act(call, "after")

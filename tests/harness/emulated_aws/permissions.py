@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from moto.dynamodb.models import dynamodb_backends
 from moto.iam.models import iam_backends
 from moto.s3.models import FakeKey
 
@@ -229,8 +228,9 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
         case "sns":
             return [Need(call.name, parameters["TopicArn"], {})]
         case "dynamodb":
-            table = dynamodb_backends[aws.account][aws.region].get_table(parameters["TableName"])
-            return [Need(call.name, table.table_arn, {})]
+            table = f"arn:aws:dynamodb:{aws.region}:{aws.account}:table/{parameters['TableName']}"
+            item = parameters.get("Key") or parameters.get("Item")
+            return [Need(call.name, table, {"dynamodb:leadingkeys": [item["cluster"]["S"]]} if item else {})]
     if call.operation.startswith("Describe"):
         return [Need(call.name, "*", {})]
     raise NotImplementedError(f"permissions.py doesn't say what {call.name} needs")

@@ -1,0 +1,102 @@
+"""The IAM policies and the schedules of template.yaml.
+
+A stack in moto takes seconds, so this reads the file. deployment/test_template.py checks that both give the same.
+"""
+
+import json
+import re
+from functools import cache
+from typing import Any
+
+import yaml
+
+from harness.emulated_aws.aws import EmulatedAws
+from harness.lambda_runtime import ROOT
+
+_NO_VALUE = object()
+
+
+class _Loader(yaml.SafeLoader):
+    """Reads `!Ref Name` as `{"!Ref": "Name"}`."""
+
+    def construct_function(self, _: str, node: yaml.Node) -> dict[str, Any]:
+        is_list = isinstance(node, yaml.SequenceNode)
+        return {node.tag: self.construct_sequence(node, deep=True) if is_list else node.value}
+
+
+_Loader.add_multi_constructor("!", _Loader.construct_function)
+
+
+@cache
+def _template() -> dict[str, Any]:
+    return yaml.load((ROOT / "template.yaml").read_text(), _Loader)
+
+
+def properties(resource: str) -> dict[str, Any]:
+    return _template()["Resources"][resource]["Properties"]
+
+
+def policies(function: str, settings: dict[str, str], keys: str = "*") -> list[dict[str, Any]]:
+    """The policies of a function in a stack that gives it these settings, and may use these KMS keys."""
+    values = _values(settings) | {"KmsKeyArns": [keys]}
+    return [
+        _resolve(properties(policy["!Ref"])["PolicyDocument"] if "!Ref" in policy else policy, values)
+        for policy in properties(f"{function.title()}Function")["Policies"]
+    ]
+
+
+def schedules(function: str) -> list[tuple[str, Any]]:
+    """The expression and the event of each schedule of a function. The event is None if Scheduler makes it up."""
+    events = properties(f"{function.title()}Function")["Events"].values()
+    found = [event["Properties"] for event in events if event["Type"] == "ScheduleV2"]
+    return [(_resolve(one["ScheduleExpression"], _values({})), json.loads(one.get("Input", "null"))) for one in found]
+
+
+def _values(settings: dict[str, str]) -> dict[str, Any]:
+    region, account = EmulatedAws.region, EmulatedAws.account
+    values = {name: parameter.get("Default", "none") for name, parameter in _template()["Parameters"].items()}
+    for name, value in _template()["Globals"]["Function"]["Environment"]["Variables"].items():
+        if settings.get(name) and "!Ref" in value:
+            values[value["!Ref"]] = settings[name]
+    return values | {
+        "AWS::NoValue": _NO_VALUE,
+        "AWS::Partition": "aws",
+        "AWS::Region": region,
+        "AWS::AccountId": account,
+        "Alerts": settings.get("ALERT_TOPIC_ARN", ""),
+        "Restores.Arn": f"arn:aws:dynamodb:{region}:{account}:table/{settings.get('RESTORES_TABLE')}",
+    }
+
+
+def _resolve(node: Any, values: dict[str, Any]) -> Any:
+    if isinstance(node, list):
+        return [item for item in (_resolve(item, values) for item in node) if item is not _NO_VALUE]
+    if not isinstance(node, dict):
+        return node
+    if "!If" in node:
+        condition, then, otherwise = node["!If"]
+        return _resolve(then if _resolve({"!Condition": condition}, values) else otherwise, values)
+    match {key: _resolve(value, values) for key, value in node.items()}:
+        case {"!Ref": name} | {"!GetAtt": name}:
+            return values[name]
+        case {"!Sub": str(text)}:
+            return re.sub(r"\$\{(.*?)}", lambda name: values[name[1]], text)
+        case {"!Condition": name}:
+            return _resolve(_template()["Conditions"][name], values)
+        case {"!Equals": [one, other]}:
+            return one == other
+        case {"!Not": [condition]}:
+            return not condition
+        case {"!And": conditions}:
+            return all(conditions)
+        case {"!Or": conditions}:
+            return any(conditions)
+        case {"!Select": [index, items]}:
+            return items[index]
+        case {"!Split": [separator, text]}:
+            return text.split(separator)
+        case {"!Join": [separator, items]}:
+            return separator.join(items)
+        case fields:
+            assert not any(key.startswith("!") for key in fields), f"{node} can't be evaluated"
+            return {key: value for key, value in fields.items() if value is not _NO_VALUE}
