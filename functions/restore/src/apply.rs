@@ -154,6 +154,8 @@ pub async fn drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>)
         }
         let mut drill = Restore::new(plan.clone(), Timestamp::now());
         drill.is_drill = true;
+        // The schedule reads all records each minute, so only the drill that the audit reports stays.
+        drills.entries = Vec::from_iter(drills.entries.into_iter().rfind(Restore::is_conclusive));
         drills.add(drill);
         context.records.save(&mut drills).await?;
     }

@@ -266,6 +266,11 @@ impl Restore {
         self.is_unfinished() && (self.problem.is_none() || self.cancelled.is_some())
     }
 
+    /// Whether a drill has passed or failed. One that somebody has cancelled shows nothing.
+    pub fn is_conclusive(&self) -> bool {
+        !self.is_unfinished() && !matches!(self.cancelled, Some((Reason::Asked, _)))
+    }
+
     /// Whether it has ended without deleting all that it has created.
     pub fn has_leftovers(&self) -> bool {
         self.warnings.iter().any(|warning| matches!(warning, Warning::NotDeleted(..)))

@@ -9,12 +9,15 @@ use etcd_backup_core::cluster::tags::{NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{MemberKey, VolumeId};
 use etcd_backup_core::restore::{Leftovers, Problem, Restore, Stage, Step, Wait, Warning};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
 
 use super::{step, write};
 use crate::inventory::Inventory;
 use crate::{Context, tags};
+
+/// EC2 stops listing what was deleted within this time.
+const UNLISTED_WITHIN: SignedDuration = SignedDuration::from_mins(1);
 
 /// Asks AWS to make the changes of a step. Adds the results to the restore, also those from before an error.
 ///
@@ -188,6 +191,8 @@ fn finish(restore: &mut Restore, inventory: &Inventory) {
 }
 
 /// Deletes as much as possible. If EC2 refuses something for good, the restore ends with a warning about that.
+///
+/// A refusal alone shows nothing. IAM also denies a second deletion, because what is gone has no tags.
 async fn delete(context: Context<'_>, restore: &mut Restore, all: Leftovers) -> Result<(), AwsError> {
     let mut left = Leftovers::default();
     let mut errors = Vec::new();
@@ -203,8 +208,10 @@ async fn delete(context: Context<'_>, restore: &mut Restore, all: Leftovers) -> 
             errors.push(error);
         }
     }
-    if !errors.is_empty() && !errors.iter().any(|error| error.is_transient) {
-        restore.end(left, errors.pop(), Timestamp::now());
+    let now = Timestamp::now();
+    let is_still_listed = now >= restore.progressed_at + UNLISTED_WITHIN;
+    if is_still_listed && !errors.is_empty() && !errors.iter().any(|error| error.is_transient) {
+        restore.end(left, errors.pop(), now);
     }
     Ok(())
 }
