@@ -79,7 +79,7 @@ Parameters:
   AuditSchedule:
     Type: String
     Default: cron(0 8 * * ? *)
-    Description: When to audit the backups, in UTC. Audit at least once a day, or an alarm goes off.
+    Description: When to send all findings, in UTC. New and resolved findings are sent within 30 minutes anyway.
   DrillIntervalDays:
     Type: Number
     Default: 7
@@ -231,6 +231,13 @@ Resources:
         Daily:
           Type: ScheduleV2
           Properties: {ScheduleExpression: !Ref AuditSchedule, OmitName: true, RoleArn: !GetAtt SchedulesRole.Arn}
+        Changes:
+          Type: ScheduleV2
+          Properties:
+            ScheduleExpression: rate(15 minutes)
+            Input: '{"alert":"changes"}'
+            OmitName: true
+            RoleArn: !GetAtt SchedulesRole.Arn
       Policies:
         - !Ref SendAlerts
         - Version: '2012-10-17'
@@ -248,6 +255,11 @@ Resources:
             - Effect: Allow
               Action: dynamodb:Scan
               Resource: !GetAtt Restores.Arn
+            # The record of the alerts. The function may write no other, because restores trust the table.
+            - Effect: Allow
+              Action: [dynamodb:GetItem, dynamodb:PutItem]
+              Resource: !GetAtt Restores.Arn
+              Condition: {'ForAllValues:StringEquals': {dynamodb:LeadingKeys: [/alerts]}}
             # The state store also has backups and private keys, which the function can't read. The names of the
             # buckets are not limited, because CloudFormation can't take them out of a list of URLs.
             - !If
@@ -547,26 +559,17 @@ Resources:
     Properties: {TopicArn: !Ref Alerts, Protocol: email, Endpoint: !Ref AlertEmail}
 
   # There is no alarm for restore, because the person who invokes it sees the errors. The audit reports restores that
-  # don't end.
+  # don't end. NoAudit watches the audit, because a single failure among 96 a day does no harm.
   ScheduledFunctionFailed:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: etcd-backup-converge or etcd-backup-audit failed. The function's log says why.
+      AlarmDescription: etcd-backup-converge has failed. The function's log says why.
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
-      Metrics:
-        - {Id: errors, Expression: 'SUM(FILL(METRICS(), 0))'}
-        - Id: converge
-          ReturnData: false
-          MetricStat:
-            Metric: {Namespace: AWS/Lambda, MetricName: Errors, Dimensions: [{Name: FunctionName, Value: !Ref ConvergeFunction}]}
-            Period: 300
-            Stat: Sum
-        - Id: audit
-          ReturnData: false
-          MetricStat:
-            Metric: {Namespace: AWS/Lambda, MetricName: Errors, Dimensions: [{Name: FunctionName, Value: !Ref AuditFunction}]}
-            Period: 300
-            Stat: Sum
+      Namespace: AWS/Lambda
+      MetricName: Errors
+      Dimensions: [{Name: FunctionName, Value: !Ref ConvergeFunction}]
+      Statistic: Sum
+      Period: 300
       # This is longer than an hour, so a function that fails every hour causes one message, and not one each time.
       EvaluationPeriods: 15
       DatapointsToAlarm: 1
@@ -574,41 +577,40 @@ Resources:
       Threshold: 0
       TreatMissingData: notBreaching
 
-  # PagerDuty, Opsgenie and the like only understand alarms. It ends when an audit finds nothing critical any more.
+  # PagerDuty, Opsgenie and the like only understand alarms. This one ends by itself within minutes, so that the next
+  # finding sets it off again. Its end doesn't mean that anything is solved, so it sends no "OK".
   FindingsCritical:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub |-
-        The latest audit has critical findings. Its message says what to do, and so does this command:
+        The audit has a new critical finding. Its message says what to do, and so does this command:
         etcd-backup audit --region ${AWS::Region}
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
-      OKActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       Namespace: EtcdBackup
-      MetricName: FindingsCritical
-      Statistic: Maximum
-      Period: 300
+      MetricName: NewFindingsCritical
+      Statistic: Sum
+      Period: 60
       EvaluationPeriods: 1
       ComparisonOperator: GreaterThanThreshold
       Threshold: 0
-      # Between two audits, nothing changes.
-      TreatMissingData: ignore
+      TreatMissingData: notBreaching
 
   NoAudit:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: No audit has succeeded for 27 hours, so there may be no backups. See the log of etcd-backup-audit.
+      AlarmDescription: No audit has succeeded for 2 hours, so nobody would hear of a loss. See the log of etcd-backup-audit.
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       OKActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       Namespace: EtcdBackup
       MetricName: FindingsCritical
       Statistic: SampleCount
-      Period: 3600
-      EvaluationPeriods: 27
+      Period: 900
+      EvaluationPeriods: 8
       ComparisonOperator: LessThanThreshold
       Threshold: 1
       TreatMissingData: breaching
-      # The first audit may only run after a day.
-      WarmUpConfiguration: {WarmUpPeriodDurationInMinutes: 1620, OnlyStartEvaluatingAfterWarmUpPeriodEnds: true}
+      # There were no audits before the deployment.
+      WarmUpConfiguration: {WarmUpPeriodDurationInMinutes: 120, OnlyStartEvaluatingAfterWarmUpPeriodEnds: true}
 
   Dashboard:
     Type: AWS::CloudWatch::Dashboard

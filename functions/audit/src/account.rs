@@ -16,7 +16,7 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
-use etcd_backup_records::{Records, Remembered};
+use etcd_backup_records::{Records, RecordsError, Remembered};
 use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
@@ -40,12 +40,16 @@ pub struct Account {
     pub locks: Locks,
     /// Why the locks are unknown.
     pub locks_failure: Option<AwsError>,
-    /// All clusters that have autoscaling groups of control-plane nodes. Nothing else may be left of a lost one.
-    pub with_control_plane: BTreeSet<ClusterName>,
+    /// All clusters that have autoscaling groups of control-plane nodes, and how many nodes those should have.
+    ///
+    /// Nothing else may be left of a lost cluster.
+    pub with_control_plane: BTreeMap<ClusterName, i32>,
     /// The records of restores and checks, and what is known about backups.
     pub records: BTreeMap<ClusterName, Remembered>,
+    /// Why the records are unknown.
+    pub records_failure: Option<AwsError>,
     pub state_stores: BTreeMap<ClusterName, StateStore>,
-    /// The nodes of the clusters that lack an etcd volume, and what is attached to them.
+    /// The nodes of the clusters that lack an attached etcd volume, and what is attached to them.
     pub control_planes: BTreeMap<ClusterName, Result<ControlPlane, AwsError>>,
     /// Whether each bucket of the state stores keeps old versions of files.
     pub versioning: BTreeMap<String, Result<bool, AwsError>>,
@@ -71,12 +75,13 @@ impl Listed<'_> {
             || self.etcd.latest_snapshots().any(|last| now.duration_since(last.started) <= AUDITED_AFTER_DELETION)
     }
 
-    /// Whether an etcd cluster or a member has no volume with its etcd tag.
+    /// Whether an etcd cluster or a member has no attached volume with its etcd tag.
     fn lacks_volume(&self) -> bool {
         let etcd = &self.etcd;
-        etcd.etcd_clusters().iter().any(|name| {
-            etcd.members.get(name).is_none_or(|members| members.iter().any(|key| !etcd.volumes.contains_key(key)))
-        })
+        let is_attached = |key| etcd.volumes.get(key).into_iter().flatten().any(|volume| volume.attachment.is_some());
+        etcd.etcd_clusters()
+            .iter()
+            .any(|name| etcd.members.get(name).is_none_or(|members| !members.iter().all(is_attached)))
     }
 }
 
@@ -136,6 +141,11 @@ impl Account {
             control_plane::clusters(aws),
             Records::new(aws, settings).all(),
         );
+        // A loss must also be told while the table can't be read.
+        let (records, records_failure) = match records {
+            Err(RecordsError::Aws(error)) => (BTreeMap::new(), Some(error)),
+            records => (records?, None),
+        };
         let mut account = Self {
             policies,
             dlm_failure,
@@ -144,7 +154,8 @@ impl Account {
             locks_failure: locks.as_ref().err().cloned(),
             locks: locks.unwrap_or_default(),
             with_control_plane: with_control_plane?,
-            records: records?,
+            records,
+            records_failure,
             ..Self::default()
         };
         if let Some(policy) = account.working_policy() {
@@ -169,13 +180,14 @@ impl Account {
         let mut names = self.named.clone();
         if names.is_empty() {
             let shown = volumes.iter().filter(|(_, all)| all.iter().copied().any(shows_cluster));
-            names.extend(chain!(etcd.keys(), &self.with_control_plane, shown.flat_map(|(name, _)| name)).cloned());
+            names
+                .extend(chain!(etcd.keys(), self.with_control_plane.keys(), shown.flat_map(|(name, _)| name)).cloned());
         }
         let listed = |name: ClusterName| {
             let listed = Listed {
                 etcd: etcd.remove(&name).unwrap_or_default(),
                 volumes: volumes.remove(&Some(name.clone())).unwrap_or_default(),
-                has_groups: self.with_control_plane.contains(&name),
+                has_groups: self.with_control_plane.contains_key(&name),
             };
             (name, listed)
         };

@@ -16,10 +16,11 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use maud::{Markup, PreEscaped, html};
 
-use crate::checks::{Results, runs_with_snapshot};
+use crate::checks::Results;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::Finding;
+use crate::runs::Runs;
 use crate::summary::ClusterSummary;
 use crate::unchecked;
 use crate::verdict::Verdict;
@@ -45,7 +46,8 @@ const READ: Look = ("good", "✓✓", "good backup");
 const SNAPSHOT: Look = ("good", "✓", "snapshot");
 const PENDING: Look = ("pending", "…", "snapshot in progress");
 const DAMAGED: Look = ("bad", "✗", "damaged backup");
-const NONE: Look = ("soft", "·", "no snapshot");
+const MISSING: Look = ("warning", "!", "snapshot missing");
+const NONE: Look = ("soft", "·", "none expected");
 
 pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
     let findings = &results.findings;
@@ -53,10 +55,11 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
     let clusters = worst_first(context, &results.symptoms);
     // The newest runs come first, so that they are visible in a narrow widget.
     let latest_run = context.daily.latest_run(context.now);
-    let count = context.settings.daily.retain_count.min(RUNS_MAX);
+    let count = context.settings.daily.retain_count.max(context.daily.retain_count).min(RUNS_MAX);
     let runs = Vec::from_iter((0..count).map(|back| latest_run - context.daily.interval() * back));
     let doubts = unchecked::doubts(context, results);
-    let is_sure = doubts.is_empty() && !context.clusters.values().any(|cluster| cluster.health.state().is_down());
+    let is_down = |cluster: &AuditedCluster| cluster.health.state().is_down() && !cluster.is_stopped;
+    let is_sure = doubts.is_empty() && !context.clusters.values().any(is_down);
     html! {
         // The second class disables the console's own table styles.
         div.etcdb.cwdb-no-default-styles.dark[is_dark] {
@@ -77,7 +80,7 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
                 }
             }
             p.legend {
-                @for (class, sign, meaning) in [READ, SNAPSHOT, PENDING, DAMAGED, NONE] {
+                @for (class, sign, meaning) in [READ, SNAPSHOT, PENDING, DAMAGED, MISSING, NONE] {
                     span { b class=(class) { (sign) } (meaning) }
                 }
             }
@@ -140,7 +143,7 @@ fn cluster_rows(
     findings: &[&Finding],
     runs: &[Timestamp],
 ) -> Markup {
-    let summary = ClusterSummary::new(cluster, verdict, context.now);
+    let summary = ClusterSummary::new(context, cluster, verdict);
     let mut of_kops = cluster.backups.clone();
     of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
@@ -165,8 +168,11 @@ fn cluster_rows(
                     th { (key) }
                     td.note { (note(key, findings)) }
                     @let snapshots = cluster.snapshots_of(key);
-                    @if let Some(schedule) = hourly(context) { (hourly_cell(context, schedule, snapshots)) }
-                    @for run in runs { (cell(context, cluster, snapshots, *run)) }
+                    @if let Some(schedule) = hourly(context) {
+                        (hourly_cell(schedule, &Runs::of_member(context, cluster, schedule, key)))
+                    }
+                    @let daily = Runs::of_member(context, cluster, &context.daily, key);
+                    @for run in runs { (cell(context, cluster, snapshots, *run, daily.missing.contains(run))) }
                 }
             }
         }
@@ -179,23 +185,31 @@ fn hourly<'a>(context: &'a Context) -> Option<&'a SnapshotSchedule> {
 }
 
 /// The cell for a member and the last hourly runs: `23/24`.
-fn hourly_cell(context: &Context, schedule: &SnapshotSchedule, snapshots: &[&Snapshot]) -> Markup {
-    let found = runs_with_snapshot(schedule, context.now, snapshots);
-    let count = schedule.retain_count;
-    let is_enough = found * 4 >= count * 3;
-    let (class, ..) = if is_enough { SNAPSHOT } else { NONE };
-    let title = format!("{found} of the last {count} hourly runs have a snapshot");
-    html! { td class={ "cell hourly " (class) } title=(title) { (found) "/" (count) } }
+fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Markup {
+    let (class, ..) = match runs.taken.len() {
+        _ if runs.lacks_too_many(schedule) => MISSING,
+        0 => NONE,
+        _ => SNAPSHOT,
+    };
+    let title = format!("{} of the {} hourly runs that were due have a snapshot", runs.taken.len(), runs.due());
+    html! { td class={ "cell hourly " (class) } title=(title) { (runs) } }
 }
 
 /// The cell for a member and a run of the main schedule.
-fn cell(context: &Context, cluster: &AuditedCluster, snapshots: &[&Snapshot], run: Timestamp) -> Markup {
+fn cell(
+    context: &Context,
+    cluster: &AuditedCluster,
+    snapshots: &[&Snapshot],
+    run: Timestamp,
+    is_missing: bool,
+) -> Markup {
     let period = run..run + context.daily.interval();
-    let mut of_run = snapshots.iter().filter(|one| period.contains(&one.started));
+    let mut of_run = snapshots.iter().filter(|one| period.contains(&one.started) && !is_missing);
     // The daily check usually reads an hourly snapshot, because that is newer.
     let read = of_run.clone().find(|one| cluster.verification_of(one).is_some());
     let snapshot = read.or_else(|| of_run.find(|found| found.schedule() != Some(HOURLY_SCHEDULE_NAME)));
-    let (class, sign, meaning) = snapshot.map_or(NONE, |snapshot| look(cluster, snapshot));
+    let without = if is_missing { MISSING } else { NONE };
+    let (class, sign, meaning) = snapshot.map_or(without, |snapshot| look(cluster, snapshot));
     let title = match snapshot {
         Some(snapshot) => format!("{}: {}, {meaning}", utc(snapshot.started), snapshot.id),
         None => format!("{}: {meaning}", utc(run)),

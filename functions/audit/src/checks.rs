@@ -8,8 +8,8 @@ pub mod locks;
 mod losses;
 mod policy;
 mod restores;
-mod snapshots;
-mod state_store;
+pub mod snapshots;
+pub mod state_store;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::ids::ClusterName;
 use itertools::chain;
 
-pub use self::snapshots::runs_with_snapshot;
 use crate::context::Context;
 use crate::finding::{self, Finding};
 use crate::verdict::{self, Verdict};
@@ -51,17 +50,25 @@ pub fn run(context: &Context) -> Results {
         let place = (finding.cluster.clone(), is_other, finding.etcd_cluster.clone(), finding.member.clone());
         (Reverse(finding.severity), finding.kind, place)
     });
-    let mut findings = finding::join(&symptoms);
+    Results { findings: joined(&symptoms, &verdicts), verdicts, symptoms }
+}
+
+/// One finding for each cause of these symptoms, in the order of [`Results::findings`].
+pub fn joined(symptoms: &[Finding], verdicts: &BTreeMap<ClusterName, Verdict>) -> Vec<Finding> {
+    let mut findings = finding::join(symptoms);
     findings.sort_by_key(|finding| {
         let is_refused = finding.all_clusters().any(|name| verdicts.get(name) == Some(&Verdict::No));
         (Reverse(finding.severity), !is_refused, finding.kind)
     });
-    Results { verdicts, symptoms, findings }
+    findings
 }
 
 /// All checks, by what they look at. A finding gets its volume and its cluster here.
 fn all_checks(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::from_iter(chain!(
+        losses::cluster_missing(context),
+        restores::records_unreadable(context),
+        policy::policy_unreadable(context),
         policy::policy_missing(context),
         policy::policy_unmanaged(context),
         state_store::bucket_unversioned(context),
@@ -91,6 +98,7 @@ fn all_checks(context: &Context) -> Vec<Finding> {
             state_store::nodes_cannot_boot(context, cluster),
             state_store::state_store_unreadable(context, cluster),
             state_store::backup_stores_unsafe(context, cluster),
+            state_store::backups_stopped(context, cluster),
             etcd::etcd_warning(context, cluster),
             restores::drill_failed(context, cluster),
         );

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Backup, Backups, Source, Verification};
-use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume};
+use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
-use etcd_backup_core::restore::{Check, Reason, Restore, Stage};
+use etcd_backup_core::restore::{Check, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, Lack};
 use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, StateStore};
 use etcd_backup_records::Remembered;
@@ -20,6 +20,8 @@ use crate::account::{AUDITED_AFTER_DELETION, Account, Listed};
 pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 /// In a new etcd cluster, etcd-manager hasn't written its files yet.
 const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
+/// A new control-plane node attaches its etcd volumes within this time.
+const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 
 /// A cluster, its health and its backups.
 #[derive(Debug)]
@@ -30,10 +32,12 @@ pub struct AuditedCluster<'a> {
     pub etcd: Cluster<'a>,
     /// All its volumes that were read, with or without an etcd tag.
     pub all_volumes: Vec<&'a Volume>,
-    /// Its control-plane nodes. They are only read if it lacks a volume.
+    /// Its control-plane nodes. They are only read if it lacks an attached volume.
     pub nodes: BTreeMap<InstanceId, ControlPlaneNode>,
     pub state_store: StateStore,
     pub health: Health,
+    /// Whether somebody has switched it off: etcd has its data, but the autoscaling groups want no node to run it.
+    pub is_stopped: bool,
     /// Its backups that may be good, newest first.
     pub backups: Vec<Backup>,
     pub records: Option<&'a Remembered>,
@@ -64,9 +68,21 @@ impl<'a> AuditedCluster<'a> {
         });
         let by_kops = state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(now));
         let exists = listed.exists(now) || by_kops.is_some_and(|last| now <= last.at + AUDITED_AFTER_DELETION);
+        let is_stopped = account.with_control_plane.get(&name) == Some(&0) && health.only_lacks_nodes();
         let (etcd, locks) = (listed.etcd, &account.locks);
-        let cluster =
-            Self { name, exists, etcd, all_volumes, nodes, state_store, health, backups: Vec::new(), records, locks };
+        let cluster = Self {
+            name,
+            exists,
+            etcd,
+            all_volumes,
+            nodes,
+            state_store,
+            health,
+            is_stopped,
+            backups: Vec::new(),
+            records,
+            locks,
+        };
         Self { backups: cluster.maybe_good(backups.all, now), ..cluster }
     }
 
@@ -164,13 +180,9 @@ impl<'a> AuditedCluster<'a> {
         self.records?.check.as_ref()
     }
 
-    /// Its latest drill that has passed or failed. One that somebody has cancelled shows nothing.
+    /// Its latest drill that has passed or failed.
     pub fn last_drill(&self) -> Option<&'a Restore> {
-        self.records?
-            .drills
-            .entries
-            .iter()
-            .rfind(|drill| !drill.is_unfinished() && !matches!(drill.cancelled, Some((Reason::Asked, _))))
+        self.records?.drills.entries.iter().rfind(|drill| drill.is_conclusive())
     }
 
     /// Its latest restore, unless that was cancelled before it touched the cluster.
@@ -187,6 +199,17 @@ impl<'a> AuditedCluster<'a> {
     /// Whether its record or its volumes show a restore that isn't done. It then lacks volumes for some minutes.
     pub fn is_restoring(&self) -> bool {
         self.last_restore().is_some_and(Restore::is_unfinished) || self.health.is_between_volumes()
+    }
+
+    /// Whether etcd gets its quorum as soon as the control-plane nodes that were just launched have booted.
+    pub fn is_starting(&self, now: Timestamp) -> bool {
+        let members = self.health.members(&MAIN.into());
+        let running = members.iter().filter(|member| member.lack.is_none());
+        let holders = running.filter_map(|member| Some(&self.volume_of(member)?.attachment.as_ref()?.instance));
+        let is_booting =
+            |node: &ControlPlaneNode| node.runs_etcd && !node.is_terminating && now < node.launched + BOOTED_WITHIN;
+        let booting = self.nodes.iter().filter(|(_, node)| is_booting(node)).map(|(id, _)| id);
+        self.health.only_lacks_nodes() && is_quorum(chain!(holders, booting).unique().count(), members.len())
     }
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.

@@ -68,8 +68,8 @@ impl<'a> Context<'a> {
 
     /// The snapshots that our DLM policy took of a volume. They include those from after `now`, because DLM has deleted
     /// others for them.
-    pub fn taken_of(&self, volume: &Volume) -> &[&'a Snapshot] {
-        self.taken.get(&volume.id).map_or(&[], Vec::as_slice)
+    pub fn taken_of(&self, volume: &VolumeId) -> &[&'a Snapshot] {
+        self.taken.get(volume).map_or(&[], Vec::as_slice)
     }
 
     /// When one of these volumes or the DLM policy was created, or the cluster was restored.

@@ -5,14 +5,14 @@ use etcd_backup_core::cluster::tags::owner;
 use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
 use itertools::Itertools;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;
 
 /// How severe a finding is. The worst severity is the greatest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Severity {
@@ -26,7 +26,7 @@ pub enum Severity {
 ///
 /// While kops's state store is unsafe, the advice of a kind is only shown if `SAFE_ADVICE` in `checks/state_store.rs`
 /// has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Kind {
@@ -36,6 +36,8 @@ pub enum Kind {
     VolumeMissing,
     /// The cluster can't be restored. As a warning, that is in doubt.
     NotRestorable,
+    /// kops makes no backups any more, so etcd is probably down.
+    BackupsStopped,
     /// A member has no snapshot since the due run.
     SnapshotMissing,
     /// Two volumes have the tags of the same member.
@@ -60,6 +62,20 @@ pub enum Kind {
     SnapshotTagWrong,
     /// Control-plane nodes or kops would not find a volume by its tags.
     VolumeTagWrong,
+    /// The stack's Region has no cluster, so the stack protects nothing.
+    ClusterMissing,
+}
+
+impl Kind {
+    /// A few words for the subject of an alert. Some names only fit one severity.
+    pub fn title(self, severity: Severity) -> String {
+        match (self, severity) {
+            (Self::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
+            (Self::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
+            (Self::EtcdWarning, Severity::Critical) => "etcd is down".to_owned(),
+            _ => <&str>::from(self).replace('_', " "),
+        }
+    }
 }
 
 /// Something that is wrong.
@@ -84,6 +100,9 @@ pub struct Finding {
     /// What to do: a sentence, and commands on lines of their own.
     #[serde(skip)]
     pub next_step: String,
+    /// The topic of `etcd-backup explain` that says more. By default, it is the kind.
+    #[serde(skip)]
+    pub topic: &'static str,
     /// See [`Self::with_cause`].
     #[serde(skip)]
     pub cause: Option<String>,
@@ -105,6 +124,7 @@ impl Finding {
             volume_id: None,
             message: message.into(),
             next_step: next_step.into(),
+            topic: kind.into(),
             cause: None,
             is_obstacle: false,
         }
@@ -113,15 +133,6 @@ impl Finding {
     /// See [`Severity::Warning`].
     pub fn warning(kind: Kind, message: impl Into<String>, next_step: impl Into<String>) -> Self {
         Self { severity: Severity::Warning, ..Self::critical(kind, message, next_step) }
-    }
-
-    /// A few words for the subject of an alert. The names of some kinds are too alarming for a warning.
-    pub fn title(&self) -> String {
-        match (self.kind, self.severity) {
-            (Kind::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
-            (Kind::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
-            (kind, _) => <&str>::from(kind).replace('_', " "),
-        }
     }
 
     /// Findings of one kind become one if they have the same cause. A cause names its cluster, unless several share it.
@@ -171,6 +182,26 @@ impl Finding {
             Some((cluster, key)) => self.of_cluster(&cluster).of_member(&key),
             None => self,
         }
+    }
+}
+
+/// What identifies a finding from one audit to the next. Its text doesn't, because that has times.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FindingKey {
+    pub cluster: Option<ClusterName>,
+    pub kind: Kind,
+    pub severity: Severity,
+}
+
+impl FindingKey {
+    /// The key of a finding that wasn't joined with others.
+    pub fn of(finding: &Finding) -> Self {
+        Self { cluster: finding.cluster.clone(), kind: finding.kind, severity: finding.severity }
+    }
+
+    pub fn with_other_severity(&self) -> Self {
+        let severity = if self.severity == Severity::Critical { Severity::Warning } else { Severity::Critical };
+        Self { severity, ..self.clone() }
     }
 }
 

@@ -1,16 +1,19 @@
 //! `audit` checks whether every cluster could be restored, and sends an alert if not.
 //!
-//! It reads the `account`, runs the `checks` on it, and publishes one alert. It doesn't plan a restore. The `verdict`
+//! It reads the `account`, runs the `checks` on it, and sends `alerts`. It doesn't plan a restore. The `verdict`
 //! reports the check that the function `restore` has recorded.
 
 mod account;
+mod alerts;
 mod calendar;
 mod checks;
 mod cluster;
 mod context;
+mod evidence;
 mod finding;
 mod metrics;
 mod response;
+mod runs;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -21,10 +24,12 @@ mod verdict;
 use std::collections::BTreeSet;
 
 use account::Account;
+use alerts::Mode;
 use context::Context;
+use etcd_backup_aws::Aws;
 use etcd_backup_aws::function::{Invocation, is_from_aws};
-use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::backup::{BackupError, Request, Selector};
+use etcd_backup_core::bail;
 use etcd_backup_core::error::{Error, read_event};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::ClusterName;
@@ -43,8 +48,7 @@ struct AuditEvent {
     now: Option<Timestamp>,
     /// The clusters to audit. An empty list means all clusters.
     clusters: BTreeSet<ClusterName>,
-    /// `false` sends no message to the alert topic.
-    alert: Option<bool>,
+    alert: Mode,
     /// CloudWatch adds this field if the event comes from the widget of a dashboard.
     #[serde(rename = "widgetContext")]
     widget: Option<Value>,
@@ -82,16 +86,13 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let mut audit = Audit::new(&context, &results, &invocation.account);
     // An audit of another time is no news.
     if event.now.is_none() {
-        // Only CloudWatch reads these lines. In the command, they would spoil its output.
+        let sender = alerts::Sender { aws: &aws, context: &context, results: &results, invocation: &invocation };
+        let newly_sent = sender.send(event.alert, &mut audit).await?;
+        // Only CloudWatch reads these lines. They come last, so that the alarm NoAudit notices alerts that keep failing.
         if !settings.is_local() {
-            for line in metrics::lines(&audit, event.clusters.is_empty()) {
+            for line in metrics::lines(&audit, event.clusters.is_empty(), newly_sent, Timestamp::now()) {
                 println!("{line}");
             }
-        }
-        let is_wanted = event.alert != Some(false) && !audit.findings.is_empty();
-        if is_wanted && let Some(topic_arn) = &settings.alert_topic_arn {
-            sns::publish(&aws, topic_arn, &text::alert(&audit, &invocation)).await?;
-            audit.alerted = true;
         }
     }
     Ok(Response::Audit(audit))
@@ -106,7 +107,7 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
     if !has_no_trace && cluster.deletion().is_none_or(|deletion| deletion.other_region().is_none()) {
         return Ok(());
     }
-    let others = Truncated::from_iter(context.account.with_control_plane.iter().cloned());
+    let others = Truncated::from_iter(context.account.with_control_plane.keys().cloned());
     let command = ShellCommand::new("etcd-backup audit").arg(name);
     let request = Request { cluster: name, selector: Selector::Latest, command, shell: context.shell };
     Err(BackupError::not_found(&cluster.state_store, others).error(&request))
@@ -114,12 +115,16 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
 
 fn read(event: &Value) -> Result<AuditEvent, Error> {
     if is_from_aws(event) {
-        return Ok(AuditEvent::default());
+        return Ok(AuditEvent { alert: Mode::Daily, ..AuditEvent::default() });
     }
     let mut event = event.clone();
     if let Some(fields) = event.as_object_mut().filter(|fields| fields.contains_key("widgetContext")) {
         // Ignore unknown fields, because CloudWatch may add some.
         fields.retain(|name, _| ["now", "clusters", "widgetContext"].contains(&name.as_str()));
     }
-    read_event(&event)
+    let event: AuditEvent = read_event(&event)?;
+    if event.alert == Mode::Changes && (event.now.is_some() || !event.clusters.is_empty()) {
+        bail!(InvalidEvent, "alert: \"changes\" audits all clusters as they are now. Leave out clusters and now");
+    }
+    Ok(event)
 }

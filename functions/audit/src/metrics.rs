@@ -2,44 +2,53 @@
 //!
 //! Source: CloudWatch user guide, "Specification: Embedded metric format".
 
-use serde_json::{Value, json};
+use etcd_backup_core::ids::ClusterName;
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
 
-use crate::finding::Severity;
+use crate::finding::{Finding, Severity};
 use crate::response::Audit;
 
-/// Returns a log line for each cluster, with the age of its latest backup. If all clusters were audited, there
-/// is also a line with the number of findings.
-pub fn lines(audit: &Audit, has_all_clusters: bool) -> Vec<String> {
+/// Returns a log line for each cluster. If all clusters were audited, there is also one for the whole account.
+///
+/// `newly_sent` is the number of critical findings that this audit was the first to send.
+pub fn lines(audit: &Audit, has_all_clusters: bool, newly_sent: usize, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
-    for cluster in &audit.clusters {
-        // Deleted clusters are left out, because their backups only get older. Invalid names are left out,
-        // because CloudWatch might reject the line.
-        if cluster.volumes > 0
-            && cluster.cluster.is_valid()
-            && let Some(latest) = cluster.latest_backup
-        {
-            lines.push(json!({
-                "_aws": metadata(audit, &["Cluster"], &json!([{"Name": "BackupAgeHours"}])),
-                "Cluster": cluster.cluster,
-                "BackupAgeHours": audit.audited_at.duration_since(latest).as_secs_f64() / 3600.0,
-            }));
+    // CloudWatch might reject a line with an invalid name.
+    for summary in audit.clusters.iter().filter(|summary| summary.cluster.is_valid()) {
+        let name = &summary.cluster;
+        let mut values = counts(audit.findings.iter().filter(|finding| finding.all_clusters().any(|one| one == name)));
+        // The backups of a deleted cluster only get older.
+        if let Some(latest) = summary.latest_backup.filter(|_| summary.volumes > 0) {
+            let hours = audit.audited_at.duration_since(latest).as_secs_f64() / 3600.0;
+            values.insert("BackupAgeHours".to_owned(), json!(hours));
         }
+        lines.push(line(values, Some(name), now));
     }
     if has_all_clusters {
-        let count = |severity| audit.findings.iter().filter(|finding| finding.severity == severity).count();
-        let metrics = json!([{"Name": "FindingsCritical"}, {"Name": "FindingsWarning"}]);
-        lines.push(json!({
-            "_aws": metadata(audit, &[], &metrics),
-            "FindingsCritical": count(Severity::Critical),
-            "FindingsWarning": count(Severity::Warning),
-        }));
+        let mut values = counts(audit.findings.iter());
+        values.insert("NewFindingsCritical".to_owned(), json!(newly_sent));
+        lines.push(line(values, None, now));
     }
-    lines.iter().map(Value::to_string).collect()
+    lines
 }
 
-fn metadata(audit: &Audit, dimensions: &[&str], metrics: &Value) -> Value {
-    json!({
-        "Timestamp": audit.audited_at.as_millisecond(),
+fn counts<'a>(findings: impl Iterator<Item = &'a Finding>) -> Map<String, Value> {
+    let (critical, warnings): (Vec<_>, Vec<_>) = findings.partition(|finding| finding.severity == Severity::Critical);
+    Map::from_iter([
+        ("FindingsCritical".to_owned(), json!(critical.len())),
+        ("FindingsWarning".to_owned(), json!(warnings.len())),
+    ])
+}
+
+fn line(mut values: Map<String, Value>, cluster: Option<&ClusterName>, now: Timestamp) -> String {
+    let metrics = Vec::from_iter(values.keys().map(|name| json!({"Name": name})));
+    let dimensions = Vec::from_iter(cluster.map(|_| "Cluster"));
+    let metadata = json!({
+        "Timestamp": now.as_millisecond(),
         "CloudWatchMetrics": [{"Namespace": "EtcdBackup", "Dimensions": [dimensions], "Metrics": metrics}],
-    })
+    });
+    values.extend(cluster.map(|name| ("Cluster".to_owned(), json!(name))));
+    values.insert("_aws".to_owned(), metadata);
+    Value::Object(values).to_string()
 }

@@ -44,7 +44,7 @@ impl Audit {
     pub(crate) fn new(context: &Context, results: &Results, account: &str) -> Self {
         let doubts = unchecked::doubts(context, results);
         let has_doubts = !doubts.is_empty();
-        let summary = |(name, cluster)| ClusterSummary::new(cluster, results.verdicts[name], context.now);
+        let summary = |(name, cluster)| ClusterSummary::new(context, cluster, results.verdicts[name]);
         let mut audit = Self {
             audited_at: context.now,
             worst: results.findings.first().map_or("ok", |one| one.severity.into()),

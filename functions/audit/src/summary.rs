@@ -6,10 +6,12 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::cluster::AuditedCluster;
+use crate::context::Context;
+use crate::runs::Runs;
 use crate::verdict::Verdict;
 
 /// The headings of [`ClusterSummary::row`].
-pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "BACKUPS", "LAST DRILL", "LOCKED UNTIL"];
+pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "DAILY", "LAST DRILL", "SNAPSHOT LOCK"];
 
 /// An item of `clusters` in the response.
 #[derive(Debug, Serialize)]
@@ -26,7 +28,11 @@ pub struct ClusterSummary {
     locked_until: Option<Timestamp>,
     #[serde(skip)]
     pub checked_at: Option<Timestamp>,
-    /// Its state as a sentence, if it is down because a restore is at work.
+    #[serde(skip)]
+    daily: Runs,
+    #[serde(skip)]
+    is_stopped: bool,
+    /// Its state as a sentence, if it is down because a restore is at work or its nodes are starting.
     #[serde(skip)]
     pub down: Option<String>,
 }
@@ -39,7 +45,8 @@ struct LastDrill {
 }
 
 impl ClusterSummary {
-    pub fn new(cluster: &AuditedCluster, verdict: Verdict, now: Timestamp) -> Self {
+    pub fn new(context: &Context, cluster: &AuditedCluster, verdict: Verdict) -> Self {
+        let now = context.now;
         let state = cluster.health.state();
         let restore = cluster.last_restore().filter(|restore| restore.is_unfinished() && state.is_down());
         Self {
@@ -54,13 +61,23 @@ impl ClusterSummary {
                 .map(|drill| LastDrill { at: drill.started_at, seconds: drill.drill_seconds() }),
             locked_until: cluster.locked_until(now),
             checked_at: cluster.check().map(|check| check.began_at),
-            down: restore.map(|restore| format!("{} The restore {} has begun.", state.text(), restore.id())),
+            daily: Runs::of_main(context, cluster),
+            is_stopped: cluster.is_stopped,
+            down: match restore {
+                Some(restore) => Some(format!("{} The restore {} has begun.", state.text(), restore.id())),
+                None => cluster.is_starting(now).then(|| "Its control-plane nodes are starting.".to_owned()),
+            },
         }
     }
 
     /// The cells of its row in the table, after its name.
     pub fn row(&self, now: Timestamp) -> [String; 5] {
-        let restorable = self.restorable.map_or("unknown", |yes| if yes { "yes" } else { "NO" });
+        let restorable = match self.restorable {
+            Some(false) => "NO",
+            _ if self.is_stopped => "stopped",
+            Some(true) => "yes",
+            None => "unknown",
+        };
         let drill = match &self.last_drill {
             None => "never".to_owned(),
             Some(LastDrill { seconds: None, .. }) => "FAILED".to_owned(),
@@ -69,9 +86,9 @@ impl ClusterSummary {
         [
             restorable.to_owned(),
             self.latest_backup.map_or("none".to_owned(), |at| ago(at, now)),
-            self.backups.to_string(),
+            self.daily.to_string(),
             drill,
-            self.locked_until.map_or("-".to_owned(), |until| until.strftime("%F").to_string()),
+            self.locked_until.map_or("-".to_owned(), |until| until.strftime("to %F").to_string()),
         ]
     }
 
@@ -83,8 +100,10 @@ impl ClusterSummary {
         let drill = self.last_drill.as_ref().map_or("no drill yet".to_owned(), |drill| {
             format!("drill {} {}", if drill.seconds.is_some() { "passed" } else { "failed" }, ago(drill.at, now))
         });
-        let lock = self.locked_until.map(|until| format!("; locked until {}", utc(until))).unwrap_or_default();
-        format!("{verdict}{checked}; {backup}; {drill}{lock}")
+        let lock =
+            self.locked_until.map(|until| format!("; a snapshot is locked until {}", utc(until))).unwrap_or_default();
+        let stopped = if self.is_stopped { "stopped, " } else { "" };
+        format!("{stopped}{verdict}{checked}; {backup}; {drill}{lock}")
     }
 }
 

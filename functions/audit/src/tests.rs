@@ -9,9 +9,7 @@ use std::sync::LazyLock;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
-use etcd_backup_core::backup::{
-    Backup, BackupError, BackupMetadata, BackupWarning, Doubtful, Fault, Source, Verification,
-};
+use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, Doubtful, Fault, Source, Verification};
 use etcd_backup_core::cluster::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
@@ -141,6 +139,7 @@ fn volume(etcd_cluster: &str, member: &str, members: &str) -> Volume {
             instance: format!("i-{member}").as_str().into(),
             device: "/dev/xvdu".to_owned(),
             delete_on_termination: false,
+            since: Timestamp::UNIX_EPOCH,
         }),
         tags: tags.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
     }
@@ -179,6 +178,8 @@ fn plan(at: &str) -> Plan {
         data: None,
         members: BTreeMap::new(),
         control_plane_nodes: BTreeSet::new(),
+        bad_backups: Default::default(),
+        has_unfilled_member: false,
         surviving_data: None,
         warnings: Vec::new(),
         unchecked: Vec::new(),
@@ -420,6 +421,8 @@ fn wrong_policies_and_restores() {
     assert_snapshot!(found(|account| account.policies.ours.clear()), @"policy_missing");
     assert_snapshot!(found(|account| account.policies.ours[0].state = "DISABLED".to_owned()), @"policy_missing");
     assert_snapshot!(found(|account| account.policies.ours.push(account.policies.ours[0].clone())), @"policy_unmanaged");
+    let denied = AwsError { code: Some("AccessDenied".into()), ..AwsError::permanent("dlm:GetLifecyclePolicy", "") };
+    assert_snapshot!(found(|account| account.dlm_failure = Some(denied)), @"policy_unmanaged");
     // Until it is adopted, only a gap of 48 hours matters.
     assert_snapshot!(found(|account| {
         account.policies.ours[0].tags.clear();
@@ -456,7 +459,7 @@ fn another_policy_is_enough_if_there_are_volumes() {
         with_other(account);
         account.volumes.clear();
         account.snapshots.clear();
-    }), @"policy_missing");
+    }), @"policy_missing, cluster_missing");
 }
 
 /// The latest check of the cluster.
@@ -492,7 +495,13 @@ fn clusters_that_could_not_be_restored() {
     }), @"");
     // The daily run has begun after the check. It has crashed if its lease has run out.
     let lease = |account: &mut Account, until: &str| {
-        let run = DailyRun { began_at: time("22T07:10"), has_no_backup: false, kept: None, lock_failure: None };
+        let run = DailyRun {
+            began_at: time("22T07:10"),
+            reviewed_at: time("22T07:10"),
+            has_no_backup: false,
+            kept: None,
+            lock_failure: None,
+        };
         records(account).daily_run.add(run);
         records(account).daily_run.leased_until = Some(time(until));
     };
@@ -620,27 +629,11 @@ fn the_spec_has_the_quota() {
 }
 
 #[test]
-fn a_restore_from_an_old_backup_is_no_finding() {
-    let passes_over = |account: &mut Account| {
-        let mut old = plan("19T06:00");
-        old.warnings = vec![Warning::Backup(BackupWarning::PassedOver(old.backup.at, Default::default()))];
-        check(account).outcome = Ok(old);
-    };
-    assert_snapshot!(found(passes_over), @"not_restorable");
-    for (at, expected) in [("22T06:50", ""), ("20T06:50", "not_restorable")] {
-        let by_stack = found(|account| {
-            passes_over(account);
-            restored(account, &[(Stage::Done, at)]);
-        });
-        let by_command = found(|account| {
-            passes_over(account);
-            for volume in &mut account.volumes {
-                volume.is_from_snapshot = true;
-                volume.created = time(at);
-            }
-        });
-        assert_eq!([by_stack, by_command], [expected; 2]);
-    }
+fn bad_backups_are_a_finding_and_an_old_backup_is_none() {
+    let mut old = plan("19T06:00");
+    assert_snapshot!(found(|account| check(account).outcome = Ok(old.clone())), @"");
+    old.bad_backups = [(plan(NOW).backup, Verification::Unreadable("denied".to_owned()))].into_iter().collect();
+    assert_snapshot!(found(|account| check(account).outcome = Ok(old)), @"not_restorable");
 }
 
 #[test]
@@ -658,7 +651,7 @@ fn a_key_that_may_not_be_used_is_critical_although_there_is_a_plan() {
 #[test]
 fn control_plane_nodes_are_enough_to_miss_a_cluster() {
     assert_snapshot!(found(|account| {
-        account.with_control_plane.insert("k8s".into());
+        account.with_control_plane.insert("k8s".into(), 3);
         account.volumes.clear();
         account.snapshots.clear();
         has_no_backup(account);
@@ -833,20 +826,47 @@ fn retention_wrong() {
     assert_snapshot!(found(hourly("21T13:00")), @"");
     assert_snapshot!(found(hourly("21T14:00")), @"retention_wrong main/a");
 
-    // The first of the last 14 runs was on the 9th.
+    // The first of the last 14 runs was on the 9th. No run was due before a change.
     let changes: [fn(&mut Account, &str); 3] = [
         |account, at| volume_of(account, "vol-main-a").created = time(at),
         |account, at| account.policies.ours[0].modified = time(at),
         |account, at| restored(account, &[(Stage::CreatingVolumes, "01T00:00"), (Stage::Done, at)]),
     ];
     for change in changes {
-        for (at, expected) in [("09T05:59", "retention_wrong main/a"), ("09T06:00", "")] {
+        for (at, expected) in [("09T04:59", "retention_wrong main/a"), ("09T06:00", "")] {
             let found = found(|account| {
                 daily("12T12:00")(account);
                 change(account, at);
             });
             assert_eq!(found, expected);
         }
+    }
+    // DLM has begun the hourly schedule at its next start time.
+    assert_snapshot!(found(|account| {
+        account.policies.ours[0].modified = time("21T06:45");
+        hourly("22T06:30")(account);
+    }), @"");
+}
+
+#[test]
+fn a_daily_run_that_most_members_lack_is_a_finding() {
+    // The members and the days that lack their snapshot, and the last change of the policy.
+    for (members, days, modified, cell, worst) in [
+        ("abc", "12 15 16", "01T00:00", "11/14", "warning"),
+        ("abc", "12 15 16", "21T12:00", "11/14", "warning"),
+        ("ab", "22", "01T00:00", "13/14", "warning"),
+        ("a", "12 15 16", "01T00:00", "14/14", "ok"),
+        ("abc", "08 09 10", "01T00:00", "12/14", "warning"),
+        // Somebody may have raised the retention.
+        ("abc", "08 09 10", "21T12:00", "12/12", "ok"),
+    ] {
+        let audit = audit_after(|account| {
+            account.policies.ours[0].modified = time(modified);
+            for (member, day) in itertools::iproduct!(members.chars(), days.split(' ')) {
+                account.snapshots.retain(|one| one.id.as_str() != format!("snap-main-{member}-{day}-06-00"));
+            }
+        });
+        assert!(audit.worst == worst && audit.text.contains(cell), "{members} {days} {modified}: {}", audit.text);
     }
 }
 
@@ -876,20 +896,15 @@ fn advice_on_lost_volumes() {
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b"])), @"
     CRITICAL  k8s  volume_missing
     main/b of k8s has no volume.
-    etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:
-    kops update cluster --name k8s --yes
-    aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
-    More: etcd-backup explain volume_missing
+    The other members have all the data, so don't restore. Replace the member before another one fails.
+    More: etcd-backup explain one-lost-member
     ");
     assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @"
     CRITICAL  k8s  volume_missing
     main/b of k8s has no volume.
     The same applies to main/d.
-    etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:
-    kops update cluster --name k8s --yes
-    aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
-    aws ec2 terminate-instances --region eu-west-2 --instance-ids i-d
-    More: etcd-backup explain volume_missing
+    The other members have all the data, so don't restore. Replace the member before another one fails.
+    More: etcd-backup explain one-lost-member
     ");
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @"
     CRITICAL  k8s  volume_missing
@@ -906,7 +921,7 @@ fn advice_on_lost_volumes() {
     etcd-backup restore k8s --dry-run --region eu-west-2
     More: etcd-backup explain volume_missing
     ");
-    assert_snapshot!(text("a,b,c", |account| { account.with_control_plane.insert("k8s".into()); lose(account, &["vol"]); }), @"
+    assert_snapshot!(text("a,b,c", |account| { account.with_control_plane.insert("k8s".into(), 3); lose(account, &["vol"]); }), @"
     CRITICAL  k8s  volume_missing
     k8s has no etcd volumes any more. It has 120 backups, the newest from 2026-11-22 06:30 UTC.
     Restore the cluster. Until that is done, nobody may run kops update cluster, kops reconcile cluster or terraform apply. This shows the plan:
@@ -918,7 +933,7 @@ fn advice_on_lost_volumes() {
     main/b of k8s has a failed volume.
     kops takes a failed volume for a working one. Remove its tags, and audit again:
     aws ec2 delete-tags --region eu-west-2 --resources vol-main-b --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
-    More: etcd-backup explain volume_missing
+    More: etcd-backup explain one-lost-member
     "#);
     assert_snapshot!(text("a,b,c", |account| {
         volume_of(account, "vol-main-b").attachment.as_mut().unwrap().delete_on_termination = true;
@@ -1102,8 +1117,8 @@ fn the_text_names_what_is_no_finding() {
     assert_snapshot!(audit.text, @"
     OK: 1 cluster can be restored (eu-west-2, account 123456789012)
 
-    CLUSTER  RESTORABLE  NEWEST BACKUP  BACKUPS  LAST DRILL   LOCKED UNTIL
-    k8s      yes         60 min ago     44       never        -
+    CLUSTER  RESTORABLE  NEWEST BACKUP  DAILY   LAST DRILL   SNAPSHOT LOCK
+    k8s      yes         60 min ago     14/14   never        -
     Checked at 2026-11-22 07:00 UTC.
 
     kops's backups weren't searched, and its control files weren't checked, because no state store is set. Name it with --state, or in the stack's parameter StateStore.
@@ -1116,7 +1131,7 @@ fn the_text_names_what_is_no_finding() {
 
 #[test]
 fn the_subject_says_how_bad_and_where() {
-    let subject = |change: Damage| text::alert(&audit_after(change), &invocation()).subject;
+    let subject = |change: Damage| alert(&audit_after(change)).subject;
     assert_snapshot!(subject(|account| remove_since(account, "vol", "22T06:00")), @"CRITICAL: snapshot missing for k8s in eu-west-2, account 123456789012");
     assert_snapshot!(subject(|account| {
         account.policies.ours[0].state = "DISABLED".to_owned();
@@ -1130,7 +1145,7 @@ fn the_subject_says_how_bad_and_where() {
 #[test]
 fn an_alert_has_the_findings_first_and_no_table() {
     let audit = audit_after(|account| remove_since(account, "vol-main-b", "22T06:00"));
-    assert_snapshot!(text::alert(&audit, &invocation()).plain_text(), @"
+    assert_snapshot!(alert(&audit).plain_text(), @"
     CRITICAL  k8s  snapshot_missing
     main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
     Take snapshots now:
@@ -1149,7 +1164,7 @@ fn an_alert_has_the_findings_first_and_no_table() {
 fn the_table_fits_80_columns_whatever_the_name_is() {
     for name in ["k8s", "dev.mycompany.tld", "k8s.eu-west-2.production.platform.mycompany.tld"] {
         let mut account = healthy("a");
-        account.with_control_plane.insert(name.into());
+        account.with_control_plane.insert(name.into(), 3);
         let text = audit(&account, NOW).text;
         let table = text.split("\n\n").nth(1).unwrap();
         assert!(table.contains(name) && table.lines().all(|line| line.len() <= 80), "{table}");
@@ -1187,12 +1202,12 @@ fn the_calendar() {
     hourly Nov 22 Nov 21 Nov 20 Nov 19 Nov 18 Nov 17 Nov 16 Nov 15 Nov 14 Nov 13 Nov 12 Nov 11 Nov 10 Nov 9
     k8s critical restorable, checked 2026-11-22 07:00 UTC; newest backup 60 min ago; no drill yet 115 backups
     main/a 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    main/b snapshot missing 24/24 · ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
+    main/b snapshot missing 24/24 ! ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     main/c 24/24 ✓✓ ✓ ✗ ✓✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     events/a 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     events/b 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
     events/c volume missing 24/24 ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓ ✓
-    ✓✓ good backup ✓ snapshot … snapshot in progress ✗ damaged backup · no snapshot
+    ✓✓ good backup ✓ snapshot … snapshot in progress ✗ damaged backup ! snapshot missing · none expected
     critical events/c of k8s has no volume.
     critical main/b of k8s has no snapshot since the run of 2026-11-22 06:00 UTC. The latest is from 2026-11-22 05:30 UTC.
     To see what to do: etcd-backup audit --region eu-west-2
@@ -1219,11 +1234,11 @@ fn the_calendar_has_a_row_for_the_backups_of_kops() {
 #[test]
 fn metrics_are_in_the_embedded_metric_format() {
     let audit = audit(&healthy("a"), NOW);
-    assert_snapshot!(metrics::lines(&audit, true).join("\n"), @r#"
-    {"BackupAgeHours":1.0,"Cluster":"k8s","_aws":{"CloudWatchMetrics":[{"Dimensions":[["Cluster"]],"Metrics":[{"Name":"BackupAgeHours"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
-    {"FindingsCritical":0,"FindingsWarning":0,"_aws":{"CloudWatchMetrics":[{"Dimensions":[[]],"Metrics":[{"Name":"FindingsCritical"},{"Name":"FindingsWarning"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
+    assert_snapshot!(metrics::lines(&audit, true, 0, time(NOW)).join("\n"), @r#"
+    {"BackupAgeHours":1.0,"Cluster":"k8s","FindingsCritical":0,"FindingsWarning":0,"_aws":{"CloudWatchMetrics":[{"Dimensions":[["Cluster"]],"Metrics":[{"Name":"BackupAgeHours"},{"Name":"FindingsCritical"},{"Name":"FindingsWarning"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
+    {"FindingsCritical":0,"FindingsWarning":0,"NewFindingsCritical":0,"_aws":{"CloudWatchMetrics":[{"Dimensions":[[]],"Metrics":[{"Name":"FindingsCritical"},{"Name":"FindingsWarning"},{"Name":"NewFindingsCritical"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
     "#);
-    assert_eq!(metrics::lines(&audit, false).len(), 1);
+    assert_eq!(metrics::lines(&audit, false, 0, time(NOW)).len(), 1);
 }
 
 #[test]
@@ -1240,6 +1255,10 @@ fn sample_events_are_accepted() {
 fn wrong_events_are_refused() {
     let error = |event: Value| read(&event).unwrap_err().to_string();
     assert_snapshot!(error(json!({"cluster": "k8s"})), @"cluster: unknown field `cluster`, expected one of `now`, `clusters`, `alert`, `widgetContext`");
+}
+
+fn alert(audit: &Audit) -> etcd_backup_aws::sns::Alert {
+    text::alert(audit, &audit.findings, &BTreeSet::new(), &invocation())
 }
 
 fn invocation() -> Invocation {

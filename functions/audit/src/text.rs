@@ -9,7 +9,7 @@ use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
 use crate::context::Context;
-use crate::finding::Finding;
+use crate::finding::{Finding, FindingKey};
 use crate::response::Audit;
 use crate::summary::{COLUMNS, ClusterSummary};
 
@@ -23,18 +23,46 @@ const NAME_WIDTH_MAX: usize = 17;
 /// The field `text` of the response. `has_doubts` is true if something that wasn't checked may hide a finding.
 pub fn screen(audit: &Audit, context: &Context, has_doubts: bool, account: &str) -> String {
     let first_line = format!("{} ({}, account {account})", headline(audit, context, has_doubts), context.shell.region);
-    paragraphs(chain!([first_line, table(audit)], findings(audit), [unchecked(audit), orphans(audit, context)]))
+    paragraphs(chain!(
+        [first_line, table(audit)],
+        findings(&audit.findings),
+        [unchecked(audit), orphans(audit, context)]
+    ))
 }
 
 /// An e-mail is read in a proportional font, so it has the findings first, and no table.
-pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
-    let worst = worst(audit);
-    let place = named(worst.iter().flat_map(|finding| finding.all_clusters())).map(|place| format!(" for {place}"));
-    let subject = format!("{}: {}{}", audit.worst.to_uppercase(), title(&worst), place.unwrap_or_default());
+///
+/// `told` are the findings to send, the worst first.
+pub fn alert(audit: &Audit, told: &[Finding], resolved: &BTreeSet<FindingKey>, invocation: &Invocation) -> Alert {
+    let resolved = resolved.iter().rev().unique_by(|key| (&key.cluster, key.kind)).sorted().collect_vec();
+    let (word, title, place) = match told.first() {
+        Some(first) => (
+            <&str>::from(first.severity),
+            title(worst(told).map(|one| one.kind.title(one.severity))),
+            named(worst(told).flat_map(Finding::all_clusters)),
+        ),
+        None => (
+            "resolved",
+            title(resolved.iter().map(|key| key.kind.title(key.severity))),
+            named(resolved.iter().flat_map(|key| &key.cluster)),
+        ),
+    };
+    let place = place.map(|place| format!(" for {place}")).unwrap_or_default();
+    let subject = format!("{}: {title}{place}", word.to_uppercase());
+    let resolved = resolved.iter().map(|key| {
+        let place = key.cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
+        format!("The finding {}{place} is resolved.", <&str>::from(key.kind))
+    });
+    let resolved = limited(resolved, FINDINGS_MAX, "finding").join("\n");
+    let others = if told.len() < audit.findings.len() {
+        format!("There are other findings. To see all:\n{}", invocation.shell.audit(None))
+    } else {
+        String::new()
+    };
     let line = |cluster: &ClusterSummary| format!("{}: {}", cluster.cluster, cluster.line(audit.audited_at));
     let clusters = limited(worst_first(audit).map(line), CLUSTERS_MAX, "cluster").join("\n");
     let audited = format!("{}.", invocation.subject(&format!("Audited at {}", utc(audit.audited_at))));
-    let text = paragraphs(chain!(findings(audit), [clusters, unchecked(audit), audited]));
+    let text = paragraphs(chain!(findings(told), [resolved, others, clusters, unchecked(audit), audited]));
     Alert { subject: invocation.subject(&subject), text, next_steps: Vec::new() }
 }
 
@@ -48,7 +76,11 @@ fn headline(audit: &Audit, context: &Context, has_doubts: bool) -> String {
     if refused > 0 {
         format!("CRITICAL: {refused} of {} can't be restored", count(all, "cluster"))
     } else if !audit.findings.is_empty() {
-        format!("{}: {}", audit.worst.to_uppercase(), title(&worst(audit)))
+        format!(
+            "{}: {}",
+            audit.worst.to_uppercase(),
+            title(worst(&audit.findings).map(|one| one.kind.title(one.severity)))
+        )
     } else if let Some(down) = audit.clusters.iter().find(|cluster| cluster.down.is_some()) {
         format!("No findings, but {} is down", down.cluster)
     } else if has_doubts {
@@ -63,12 +95,14 @@ fn headline(audit: &Audit, context: &Context, has_doubts: bool) -> String {
 }
 
 /// The findings with the worst severity.
-fn worst(audit: &Audit) -> Vec<&Finding> {
-    audit.findings.iter().max_set_by_key(|finding| finding.severity)
+fn worst(findings: &[Finding]) -> impl ExactSizeIterator<Item = &Finding> {
+    findings.iter().max_set_by_key(|finding| finding.severity).into_iter()
 }
 
-fn title(findings: &[&Finding]) -> String {
-    findings.iter().map(|one| one.title()).all_equal_value().unwrap_or_else(|_| count(findings.len(), "finding"))
+/// The title that all findings have, or else their number.
+fn title(mut titles: impl ExactSizeIterator<Item = String>) -> String {
+    let number = titles.len();
+    titles.all_equal_value().unwrap_or_else(|_| count(number, "finding"))
 }
 
 /// The name of the only cluster, or their number.
@@ -96,8 +130,8 @@ fn table(audit: &Audit) -> String {
     };
     let has_own_lines = longest > NAME_WIDTH_MAX;
     let width = if has_own_lines { HEADING.len() } else { longest.max(HEADING.len()) };
-    let line = |name: &str, [restorable, newest, backups, drill, lock]: [String; 5]| {
-        format!("{name:width$}  {restorable:10}  {newest:13}  {backups:7}  {drill:11}  {lock}")
+    let line = |name: &str, [restorable, newest, daily, drill, lock]: [String; 5]| {
+        format!("{name:width$}  {restorable:10}  {newest:13}  {daily:6}  {drill:11}  {lock}")
     };
     let rows = worst_first(audit).map(|cluster| {
         let (name, cells) = (cluster.cluster.as_str(), cluster.row(audit.audited_at));
@@ -114,18 +148,18 @@ fn table(audit: &Audit) -> String {
 }
 
 /// A paragraph for each finding: where it is, what is wrong, the next step, and where to read more.
-fn findings(audit: &Audit) -> impl Iterator<Item = String> {
+fn findings(all: &[Finding]) -> impl Iterator<Item = String> {
     let paragraph = |finding: &Finding| {
         let kind: &str = finding.kind.into();
         let severity = <&str>::from(finding.severity).to_uppercase();
         let heading = chain!([severity], named(finding.all_clusters()), [kind.to_owned()]).join("  ");
         // A message of the plan may have named a more exact topic.
-        let more = (!finding.message.contains(&more(""))).then(|| more(kind));
+        let more = (!finding.message.contains(&more(""))).then(|| more(finding.topic));
         let lines =
             chain!([heading], finding.message.lines().chain(finding.next_step.lines()).map(str::to_owned), more);
         lines.collect_vec().join("\n")
     };
-    limited(audit.findings.iter().map(paragraph), FINDINGS_MAX, "finding")
+    limited(all.iter().map(paragraph), FINDINGS_MAX, "finding")
 }
 
 fn unchecked(audit: &Audit) -> String {

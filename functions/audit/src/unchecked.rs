@@ -3,8 +3,10 @@
 use etcd_backup_aws::sns::Subscribers;
 use etcd_backup_core::cluster::tags::OFF;
 use etcd_backup_core::format::{more, short_list};
+use etcd_backup_core::health::{Filling, Member};
+use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
-use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::state::{ClusterState, Lack};
 use etcd_backup_core::state_store;
 use itertools::Itertools;
 
@@ -34,6 +36,9 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
         if let state @ ClusterState::Unknown(_) = cluster.health.state() {
             doubts.push(format!("{name}: {}", state.text()));
         }
+        if let ClusterState::InUse { .. } = cluster.health.state() {
+            doubts.extend(cluster.health.all_members().filter_map(|member| doubt_of_member(name, member)));
+        }
     }
     let unknown = results.verdicts.iter().filter_map(|(name, verdict)| match verdict {
         Verdict::Unknown(why) => Some((why, name)),
@@ -43,6 +48,18 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
         doubts.push(format!("It is unknown whether {} can be restored, because {why}.", short_list(names, NAMED_MAX)));
     }
     doubts
+}
+
+/// Both are usual for some minutes. If they last, the next snapshot that a check reads leads to a finding.
+fn doubt_of_member(name: &ClusterName, member: &Member) -> Option<String> {
+    let key = &member.key;
+    match (member.filling, member.lack) {
+        (Filling::Unproven, _) => {
+            Some(format!("{key} of {name} has a new volume, and no backup shows yet that it has data."))
+        }
+        (_, Some(lack @ Lack::Detached)) if key.is_main() => Some(format!("{key} of {name} {lack}.")),
+        _ => None,
+    }
 }
 
 /// Sentences about what somebody has chosen to leave out, or what hides no critical finding.

@@ -3,11 +3,11 @@
 //! The function `restore` finds that out with a plan, and records it as the cluster's check. This only reports that
 //! check, whatever its reason was. What the audit sees now can turn a yes into a no, but never a no into a yes.
 
-use etcd_backup_core::backup::{BackupError, BackupWarning, COMPARED_WITHIN};
+use etcd_backup_core::backup::{BackupError, COMPARED_WITHIN};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, Plan, Problem, Warning};
+use etcd_backup_core::restore::{Check, Plan, Problem};
 use jiff::Timestamp;
 
 use crate::checks::locks;
@@ -54,9 +54,9 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     };
     match (check.is_restorable(), &check.outcome) {
         (Some(true), Ok(plan)) => {
-            match began_anew(context, cluster, check).or_else(|| no_backup_left(context, cluster, check)) {
+            match may_be_emptied(cluster, check).or_else(|| no_backup_left(context, cluster, check)) {
                 Some(finding) => (Verdict::No, Some(finding)),
-                None => (Verdict::Yes, old_backup(context, cluster, plan)),
+                None => (Verdict::Yes, bad_backups(context, cluster, plan)),
             }
         }
         (None, _) => (Verdict::INCONCLUSIVE, Some(inconclusive(context, cluster, check))),
@@ -98,8 +98,8 @@ fn awaits_first_snapshots(context: &Context, cluster: &AuditedCluster, problem: 
         && context.last_change(cluster, cluster.volumes()) > context.due_run
 }
 
-/// etcd has begun on blank volumes since the check, or etcd-manager has created it anew.
-fn began_anew(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
+/// etcd has started on blank volumes since the check's backup, or etcd-manager has created a new one.
+fn may_be_emptied(cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
     let main = &MAIN.into();
     // volume_missing reports that, and the backups are still those that the check has seen.
     if cluster.health.needs_restore(main) {
@@ -108,15 +108,14 @@ fn began_anew(context: &Context, cluster: &AuditedCluster, check: &Check) -> Opt
     let volumes = cluster.volumes_of(MAIN).into_iter();
     let blank_since = volumes.map(|volume| (!volume.is_from_snapshot).then_some(volume.created)).min().flatten();
     let created_at = cluster.state_store.backup_store(main).and_then(|store| store.created_at);
-    let began_at = blank_since.max(created_at).filter(|at| *at > check.began_at)?;
+    let restored_at = cluster.etcd.restored_at();
+    let began_at = blank_since.max(created_at).filter(|at| !check.covers(*at) && Some(*at) > restored_at)?;
     let message = format!(
-        "etcd of {} began anew at {}, after the check of {}. It may have lost all its data.",
+        "etcd of {} may have been replaced by an empty one at {}. No check has read a good backup from after that.",
         cluster.name,
-        utc(began_at),
-        utc(check.began_at)
+        utc(began_at)
     );
-    let audit = context.shell.audit(Some(&cluster.name));
-    let next_step = format!("See whether your data is there, and check again:\nkubectl get namespaces\n{audit}");
+    let next_step = "See whether your data is there:\nkubectl get namespaces";
     Some(Finding::critical(Kind::NotRestorable, message, next_step))
 }
 
@@ -131,17 +130,13 @@ fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) ->
     Some(Finding::critical(Kind::NotRestorable, message, next_step))
 }
 
-/// The check has passed, but only with an old backup. Otherwise nobody would hear of it until DLM has deleted that.
-fn old_backup(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Option<Finding> {
-    let why = plan.warnings.iter().find(|warning| matches!(warning, Warning::Backup(BackupWarning::PassedOver(..))))?;
-    // A restore makes its backup the newest data, however old that is.
-    let newest = Some(plan.backup.at).max(cluster.restored_at()).max(cluster.etcd.restored_at())?;
-    let checked_at = cluster.check()?.began_at;
-    if checked_at.duration_since(newest) <= CHECKED_WITHIN || cluster.etcd.volumes.is_empty() {
+/// The check has passed, but only thanks to other backups.
+fn bad_backups(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Option<Finding> {
+    if plan.bad_backups.is_empty() {
         return None;
     }
-    let why = why.text(&plan.event, context.shell);
-    let message = format!("{} has no good backup of the last two days. {why}", cluster.name);
+    let (at, name) = (utc(plan.began_at), &cluster.name);
+    let message = format!("The check of {at} could not use these new backups of {name}:\n{}", plan.bad_backups);
     Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)))
 }
 
@@ -169,7 +164,7 @@ fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
 }
 
 fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    context.settings.records.as_ref()?;
+    context.settings.records.as_ref().filter(|_| context.account.records_failure.is_none())?;
     let is_due = context.now.duration_since(context.last_change(cluster, cluster.volumes())) > CHECKED_WITHIN;
     // volume_missing reports a lost cluster.
     if !is_due || cluster.etcd.volumes.is_empty() {

@@ -17,7 +17,8 @@ use crate::inventory::Inventory;
 use crate::plan::{DataSource, Situation};
 
 pub const MEMBERS: [&str; 3] = ["a", "b", "c"];
-pub const NODE: ControlPlaneNode = ControlPlaneNode { is_terminating: false, runs_etcd: true, volumes: Vec::new() };
+pub const NODE: ControlPlaneNode =
+    ControlPlaneNode { is_terminating: false, runs_etcd: true, launched: Timestamp::UNIX_EPOCH, volumes: Vec::new() };
 
 /// A time such as `07:30` on the day of the example.
 pub fn time(at: &str) -> Timestamp {
@@ -82,7 +83,12 @@ pub fn snapshot(id: &str, tags: Tags) -> Snapshot {
 }
 
 pub fn attached_to(instance: &str) -> Option<Attachment> {
-    Some(Attachment { instance: instance.into(), device: String::new(), delete_on_termination: false })
+    Some(Attachment {
+        instance: instance.into(),
+        device: String::new(),
+        delete_on_termination: false,
+        since: Timestamp::UNIX_EPOCH,
+    })
 }
 
 /// The file that shows that kops has made a backup at this time.

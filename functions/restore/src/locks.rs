@@ -63,6 +63,7 @@ pub async fn lock(context: Context<'_>, cluster: &ClusterName, kept: Option<&Kep
                 return Ok((days == LONG_LOCK_DAYS).then(|| keep(snapshot)));
             }
             LockStep::AlreadyKept(snapshot) => return Ok(Some(keep(snapshot))),
+            LockStep::NoneGood(snapshots) => return Err(Problem::NothingToLock(snapshots)),
             LockStep::Nothing => return Ok(None),
         }
     }

@@ -1,18 +1,19 @@
 //! What the function does every minute: it resumes restores that nobody works on, or else makes the daily runs that are
-//! due. A daily run checks a cluster, locks a snapshot, and sometimes goes on as a drill.
+//! due. A daily run checks a cluster, locks a snapshot, and sometimes goes on as a drill. Between two runs, a check is
+//! repeated while it lacks the evidence that new volumes or a new etcd have the data.
 //!
 //! One invocation never does both, because a check that crashes the process must not stop a restore.
 
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{control_plane, ec2};
-use etcd_backup_backups::KEPT_BYTES_MAX;
+use etcd_backup_backups::{KEPT_BYTES_MAX, state_store};
 use etcd_backup_core::cluster::tags::{ETCD, owner};
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::dlm::{STARTED_WITHIN, SnapshotSchedule};
 use etcd_backup_core::error::{AwsError, Error, ErrorKind};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{Action, DailyRun, Event, Problem, Record, Restore};
+use etcd_backup_core::restore::{Action, Check, DailyRun, Event, Problem, Record, Restore, Stage};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
 use futures::future::join_all;
@@ -25,6 +26,10 @@ use crate::{Context, apply, locks, plan};
 const RUN_SECONDS_MIN: u64 = 10 * 60;
 /// While the first drill waits for a first backup, the daily run is repeated after this time.
 const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
+/// kops makes a backup this often, which may have the evidence that a check lacks.
+const REVIEWED_EVERY: SignedDuration = SignedDuration::from_mins(15);
+/// If the evidence hasn't come within this time, only the daily runs go on looking for it.
+const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 
 /// Handles an invocation by the schedule.
 pub async fn run(context: Context<'_>) -> Result<(), Error> {
@@ -51,6 +56,9 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         if has_time && is_run_due(remembered, volumes, with_drill, context.settings, now) {
             log_failure(daily_run(context, cluster, remembered, with_drill).await);
             is_first_work = false;
+        } else if has_time && !is_off && is_review_due(remembered, now) {
+            log_failure(review_check(context, cluster, remembered, volumes).await);
+            is_first_work = false;
         }
     }
     Ok(())
@@ -67,7 +75,7 @@ pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName,
     let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
     let (volumes, with_groups) =
         tokio::try_join!(ec2::volumes(context.aws, etcd_tag), control_plane::clusters(context.aws))?;
-    let mut clusters = BTreeMap::from_iter(with_groups.into_iter().map(|cluster| (cluster, Vec::new())));
+    let mut clusters = BTreeMap::from_iter(with_groups.into_keys().map(|cluster| (cluster, Vec::new())));
     for volume in volumes {
         if let Some((cluster, _)) = owner(&volume.tags) {
             clusters.entry(cluster).or_default().push(volume);
@@ -84,7 +92,7 @@ fn is_run_due(
     settings: &Settings,
     now: Timestamp,
 ) -> bool {
-    if remembered.restores.latest().is_some_and(Restore::is_running) || remembered.daily_run.is_leased(now) {
+    if is_busy(remembered, now) {
         return false;
     }
     let Some(last) = remembered.daily_run.latest() else {
@@ -98,12 +106,54 @@ fn is_run_due(
         || awaits_backup && now >= last.began_at + REPEATED_AFTER
 }
 
-/// The first run of a cluster has a drill, and then one in each interval. Not if the last has left something behind.
+fn is_busy(remembered: &Remembered, now: Timestamp) -> bool {
+    remembered.restores.latest().is_some_and(Restore::is_running) || remembered.daily_run.is_leased(now)
+}
+
+fn is_review_due(remembered: &Remembered, now: Timestamp) -> bool {
+    !is_busy(remembered, now)
+        && remembered.daily_run.latest().is_some_and(|run| now >= run.reviewed_at + REVIEWED_EVERY)
+}
+
+/// Whether a newer backup may settle what a check could not. `created_at` is when S3 got `etcd-cluster-created`.
+fn lacks_evidence(check: &Check, volumes: &[Volume], created_at: Option<Timestamp>, now: Timestamp) -> bool {
+    let is_recent = |time: Timestamp| now < time + EVIDENCE_AWAITED;
+    let has_unfilled_member = check.outcome.as_ref().is_ok_and(|plan| plan.has_unfilled_member);
+    has_unfilled_member && volumes.iter().any(|volume| is_recent(volume.created))
+        || created_at.is_some_and(|at| is_recent(at) && !check.covers(at))
+}
+
+/// Repeats the check of a cluster if it lacks evidence.
+async fn review_check(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    remembered: &Remembered,
+    volumes: &[Volume],
+) -> Result<(), Problem> {
+    let (mut record, now) = (remembered.daily_run.clone(), Timestamp::now());
+    record.entries.iter_mut().for_each(|run| run.reviewed_at = now);
+    if !context.records.save(&mut record).await? {
+        // Another invocation was faster.
+        return Ok(());
+    }
+    let store = state_store::read(context.aws, context.settings, cluster).await;
+    let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
+    if remembered.check.as_ref().is_some_and(|check| lacks_evidence(check, volumes, created_at, now)) {
+        plan::check(context, &Event::new(Action::Plan, cluster)).await?;
+    }
+    Ok(())
+}
+
+/// The first run of a cluster has a drill, then one in each interval, and the run after a failed one.
+///
+/// Not if the last has left something behind, because that would pile up.
 fn is_drill_due(remembered: &Remembered, settings: &Settings, now: Timestamp) -> bool {
     // The daily runs aren't exactly a day apart.
     let interval = SignedDuration::from_hours(i64::from(settings.drill_interval_days) * 24 - 1);
-    let allows_next =
-        |drill: &Restore| !drill.is_unfinished() && !drill.has_leftovers() && now >= drill.started_at + interval;
+    let allows_next = |drill: &Restore| {
+        let has_failed = drill.is_conclusive() && drill.stage != Stage::Done;
+        !drill.is_unfinished() && !drill.has_leftovers() && (has_failed || now >= drill.started_at + interval)
+    };
     settings.drill_interval_days > 0
         && remembered.restores.unfinished().is_none()
         && remembered.drills.latest().is_none_or(allows_next)
@@ -117,7 +167,8 @@ async fn daily_run(
 ) -> Result<(), Problem> {
     let mut record = context.records.daily_run(cluster).await?;
     let kept = record.latest().and_then(|last| last.kept.clone());
-    let mut run = DailyRun { began_at: Timestamp::now(), has_no_backup: false, kept, lock_failure: None };
+    let began_at = Timestamp::now();
+    let mut run = DailyRun { began_at, reviewed_at: began_at, has_no_backup: false, kept, lock_failure: None };
     // If this invocation crashes, the lease runs out. The audit reports that, and the run isn't repeated that day.
     record.entries = vec![run.clone()];
     record.leased_until = Some(context.deadline);

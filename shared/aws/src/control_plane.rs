@@ -84,8 +84,9 @@ async fn instances(
                 .filter_map(|tag| tag.key())
                 .any(|key| [ROLE_MASTER, ROLE_CONTROL_PLANE].contains(&key));
             let volumes = instance.block_device_mappings().iter().filter_map(|device| device.ebs()?.volume_id());
-            let node = ControlPlaneNode { is_terminating, runs_etcd, volumes: volumes.map(VolumeId::from).collect() };
-            nodes.insert(id.into(), node);
+            let volumes = volumes.map(VolumeId::from).collect();
+            let launched = instance.launch_time().and_then(ec2::timestamp).unwrap_or_default();
+            nodes.insert(id.into(), ControlPlaneNode { is_terminating, runs_etcd, launched, volumes });
         }
     }
     Ok(nodes)
@@ -104,16 +105,19 @@ pub async fn groups(aws: &Aws, cluster: &ClusterName) -> Result<Vec<ControlPlane
 }
 
 /// The clusters that have an autoscaling group of control-plane nodes, except those with the tag `etcd-backup=off`.
-pub async fn clusters(aws: &Aws) -> Result<BTreeSet<ClusterName>, AwsError> {
+///
+/// Each has the number of nodes that those groups should have.
+pub async fn clusters(aws: &Aws) -> Result<BTreeMap<ClusterName, i32>, AwsError> {
     let filter = Filter::builder().name("tag-key").values(ROLE_MASTER).values(ROLE_CONTROL_PLANE);
     let groups = describe_groups(aws, filter.build()).await?;
-    Ok(groups
-        .iter()
-        .filter(|group| runs_etcd(group) && tag(group, OFF) != Some("off"))
-        .filter_map(|group| tag(group, CLUSTER))
-        .map(ClusterName::from)
-        .filter(ClusterName::is_valid)
-        .collect())
+    let mut clusters = BTreeMap::new();
+    for group in groups.iter().filter(|group| runs_etcd(group) && tag(group, OFF) != Some("off")) {
+        if let Some(name) = tag(group, CLUSTER).map(ClusterName::from).filter(ClusterName::is_valid) {
+            *clusters.entry(name).or_default() +=
+                group.desired_capacity().ok_or_else(|| incomplete(DESCRIBE_GROUPS))?;
+        }
+    }
+    Ok(clusters)
 }
 
 async fn describe_groups(aws: &Aws, filter: Filter) -> Result<Vec<AutoScalingGroup>, AwsError> {

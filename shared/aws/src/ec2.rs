@@ -386,6 +386,7 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
                 instance: attachment.instance_id()?.into(),
                 device: attachment.device().unwrap_or_default().to_owned(),
                 delete_on_termination: attachment.delete_on_termination().unwrap_or(false),
+                since: attachment.attach_time().and_then(timestamp).unwrap_or_default(),
             })
         }),
         tags: read_tags(volume.tags()),

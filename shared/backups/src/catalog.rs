@@ -97,8 +97,8 @@ impl<'a> Catalog<'a> {
         }
         if snapshots.is_empty() && backups.all.is_empty() && volumes.is_empty() {
             let with_control_plane = control_plane::clusters(aws).await.unwrap_or_default();
-            if !with_control_plane.contains(cluster) {
-                return Err(BackupError::not_found(&state_store, with_control_plane.into_iter().collect()));
+            if !with_control_plane.contains_key(cluster) {
+                return Err(BackupError::not_found(&state_store, with_control_plane.into_keys().collect()));
             }
         }
         Ok(Self {

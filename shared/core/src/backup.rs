@@ -238,6 +238,12 @@ impl Unusable {
     }
 }
 
+impl FromIterator<(Backup, Verification)> for Unusable {
+    fn from_iter<I: IntoIterator<Item = (Backup, Verification)>>(all: I) -> Self {
+        Self(all.into_iter().map(|(backup, found)| (backup, Some(found))).collect())
+    }
+}
+
 impl fmt::Display for Unusable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let line = |(Backup { id, at, .. }, verification): &(Backup, Option<Verification>)| {

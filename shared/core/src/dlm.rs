@@ -67,9 +67,12 @@ impl SnapshotSchedule {
         self.latest_run(now - DUE_AFTER)
     }
 
-    /// The scheduled time of the oldest run whose snapshots DLM should still have.
-    pub fn first_kept_run(&self, now: Timestamp) -> Timestamp {
-        self.due_run(now) - self.interval() * (self.retain_count - 1)
+    /// The first run that DLM is sure to make after the policy was created or changed.
+    ///
+    /// AWS doesn't say whether a schedule with a short interval begins before its start time.
+    pub fn first_run_after(&self, change: Timestamp) -> Timestamp {
+        let once_a_day = Self { interval_hours: 24, ..*self };
+        once_a_day.latest_run(change + STARTED_WITHIN) + once_a_day.interval()
     }
 }
 

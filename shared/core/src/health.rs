@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Verification};
+use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Unusable, Verification};
 use crate::cluster::tags::{Membership, REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
 use crate::cluster::{Cluster, ControlPlaneNode, Volume, VolumeState, by_member, has_etcd_tag, is_quorum};
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
@@ -19,6 +19,10 @@ use crate::state_store::{Deletion, StateStore};
 
 /// A control-plane node needs at least this time to attach a blank volume, and etcd to fill it.
 const FILLED_AFTER: SignedDuration = SignedDuration::from_mins(2);
+/// A new node attaches a blank volume, and etcd fills it, within this time.
+const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(30);
+/// The checks have read a snapshot of a new volume within this time.
+const READ_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 
 /// What EC2 and the state store show of a cluster.
 pub struct Observation<'a> {
@@ -42,6 +46,7 @@ pub struct Health {
     etcd_clusters: BTreeMap<EtcdClusterName, Vec<Member>>,
     is_between_volumes: bool,
     state: ClusterState,
+    bad_backups: Unusable,
 }
 
 /// A member of an etcd cluster.
@@ -54,8 +59,20 @@ pub struct Member {
     pub lack: Option<Lack>,
     /// Whether it has a volume, but none with an etcd tag. A running etcd goes on, but a new node won't find it.
     pub is_untagged: bool,
+    pub filling: Filling,
     /// Whether it was just added. It only counts for the quorum when etcd has filled its volume.
     is_joining: bool,
+}
+
+/// Whether etcd has filled a volume that was created blank, when the cluster already had data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Filling {
+    /// It has, or this is no such volume.
+    Done,
+    /// No backup that was read shows whether it has.
+    Unproven,
+    /// A backup shows that it hadn't, although it had enough time. Before kops 1.35.2, it never does by itself.
+    Stuck,
 }
 
 impl Member {
@@ -75,8 +92,14 @@ impl Health {
             observed.etcd_clusters().into_iter().map(|name| (name.clone(), observed.members(&name))).collect();
         let is_between_volumes = observed.volumes.iter().copied().any(is_waiting)
             && etcd_clusters.values().any(|members| !members.is_empty() && !most(members, Member::has_tagged_volume));
-        let state = observed.state(&etcd_clusters[&MAIN.into()]);
-        Self { etcd_clusters, is_between_volumes, state }
+        let main = &etcd_clusters[&MAIN.into()];
+        let state = observed.state(main);
+        let bad_backups = main
+            .iter()
+            .filter_map(|member| observed.bad_snapshot(member))
+            .chain(observed.unreadable_by_kops())
+            .collect();
+        Self { etcd_clusters, is_between_volumes, state, bad_backups }
     }
 
     /// The state of the etcd cluster `main`.
@@ -106,6 +129,28 @@ impl Health {
     pub fn needs_restore(&self, etcd_cluster: &EtcdClusterName) -> bool {
         let may_be_filled = etcd_cluster.is_main() && matches!(self.state, ClusterState::Unknown(_));
         !may_be_filled && !most(self.members(etcd_cluster), Member::has_data)
+    }
+
+    /// Whether `main` has no quorum, but would have one if control-plane nodes attached its volumes.
+    pub fn only_lacks_nodes(&self) -> bool {
+        matches!(self.state, ClusterState::NoQuorum(_)) && !self.needs_restore(&MAIN.into())
+    }
+
+    /// Whether most members are known to have data. [`Self::needs_restore`] also counts those that probably have.
+    pub fn has_proven_quorum(&self, etcd_cluster: &EtcdClusterName) -> bool {
+        most(self.members(etcd_cluster), |member| member.has_data() && member.filling == Filling::Done)
+    }
+
+    /// The members of `main` whose new volume isn't known to have data.
+    pub fn unfilled(&self) -> impl Iterator<Item = &Member> {
+        self.all_members().filter(|member| member.filling != Filling::Done)
+    }
+
+    /// For each member of `main` that should have data, the newest snapshot that was read, unless that is good.
+    ///
+    /// It also has kops's newest backup, if that can't be read.
+    pub fn bad_backups(&self) -> &Unusable {
+        &self.bad_backups
     }
 
     /// Whether a restore has taken away the old volumes of any etcd cluster, and hasn't given it the new ones.
@@ -186,6 +231,10 @@ impl<'a> Observation<'a> {
                 volume: best.map(|(_, id)| id.clone()),
                 lack: best.map_or(Some(Lack::NoVolume), |(lack, _)| lack),
                 is_untagged: !own.is_empty() && !own.iter().any(|volume| has_etcd_tag(&volume.tags)),
+                filling: match own[..] {
+                    [only] => self.filling(&key, only, &all),
+                    _ => Filling::Done,
+                },
                 is_joining: matches!(own[..], [only] if self.is_joining(&key, only, &all)),
                 key,
             }
@@ -221,21 +270,85 @@ impl<'a> Observation<'a> {
         }
     }
 
-    /// Whether a volume was created blank when the cluster already had data, and no backup shows that etcd has filled it.
+    /// Whether a volume was created blank when the cluster already had data, and has no good snapshot.
     ///
     /// Only the backups of `main` are read, so no other volume is known to be blank.
-    fn is_blank(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> bool {
-        let backups = self.backups;
-        let is_late = backups.all.iter().any(|backup| backup.at < volume.created)
+    fn may_be_blank(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> bool {
+        let is_late = self.backups.all.iter().any(|backup| backup.at < volume.created)
             || all.iter().any(|other| other.created + TAKEN_TOGETHER < volume.created);
-        let has_good_snapshot = self.snapshots_of(volume).any(|snapshot| backups.metadata(snapshot).is_some());
+        key.is_main()
+            && !volume.is_from_snapshot
+            && is_late
+            && self.snapshots_of(volume).all(|snapshot| self.backups.metadata(snapshot).is_none())
+    }
+
+    /// Whether a volume counts as blank. Without better evidence, it doesn't if etcd has had a quorum since.
+    fn is_blank(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> bool {
         // kops only makes a backup while etcd has a quorum.
-        let has_had_quorum = backups.all.iter().any(|backup| {
-            backup.source == Source::StateStore
-                && backup.at > volume.created
-                && !matches!(backups.known.get(&backup.id), Some(Verification::Damaged(_)))
-        });
-        key.is_main() && !volume.is_from_snapshot && is_late && !has_good_snapshot && !has_had_quorum
+        let shows_quorum = |backup: &Backup| {
+            backup.source == Source::StateStore && backup.at > volume.created && !self.backups.is_damaged(backup)
+        };
+        self.may_be_blank(key, volume, all)
+            && !self.is_filled(volume).unwrap_or_else(|| self.backups.all.iter().any(shows_quorum))
+    }
+
+    fn filling(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Filling {
+        if !self.may_be_blank(key, volume, all) {
+            return Filling::Done;
+        }
+        let is_new = self.now < volume.created + READ_WITHIN;
+        match self.is_filled(volume) {
+            // An added member waits for a rolling update, and etcd is no weaker than before until then.
+            Some(false) if is_new && self.is_joining(key, volume, all) => Filling::Unproven,
+            Some(false) => Filling::Stuck,
+            None if is_new => Filling::Unproven,
+            _ => Filling::Done,
+        }
+    }
+
+    /// What the backups show of a volume that has no good snapshot. Its own snapshots outrank the other backups.
+    fn is_filled(&self, volume: &Volume) -> Option<bool> {
+        let has_had_time = |backup: &Backup| backup.at >= volume.created + FILLED_WITHIN;
+        let blank = self.snapshots_of(volume).find(|one| has_had_time(one) && self.backups.is_damaged(one));
+        let joined_at = self.joined_at(volume);
+        if blank.is_some() || joined_at.is_some() {
+            return Some(joined_at > blank.map(|snapshot| snapshot.at));
+        }
+        let has_same_members = self.backups.good().any(|(backup, _)| backup.at < volume.created)
+            && self.backups.good().any(|(backup, _)| has_had_time(backup));
+        (has_same_members && self.snapshots_of(volume).next().is_none()).then_some(false)
+    }
+
+    /// The time of the first backup in which etcd has a member that it lacked before a volume was created.
+    ///
+    /// A member that has lost its data joins again with a new id.
+    fn joined_at(&self, volume: &Volume) -> Option<Timestamp> {
+        let (_, before) = self.backups.good().find(|(backup, _)| backup.at < volume.created)?;
+        let later = self.backups.good().take_while(|(backup, _)| backup.at >= volume.created);
+        let with_new_id =
+            later.filter(|(_, metadata)| metadata.member_ids.iter().any(|id| !before.member_ids.contains(id)));
+        with_new_id.map(|(backup, _)| backup.at).min()
+    }
+
+    /// The newest snapshot of a member's volume that was read, if it should be good and isn't.
+    fn bad_snapshot(&self, member: &Member) -> Option<(Backup, Verification)> {
+        let volume = self.volumes.iter().find(|volume| Some(&volume.id) == member.volume.as_ref())?;
+        let (snapshot, found) =
+            self.snapshots_of(volume).find_map(|one| Some((one, self.backups.known.get(&one.id)?)))?;
+        let is_bad = match found {
+            Verification::Good(_) => false,
+            Verification::Unreadable(_) => true,
+            Verification::Damaged(_) => {
+                member.has_data() && snapshot.at >= self.joined_at(volume).unwrap_or(volume.created + FILLED_WITHIN)
+            }
+        };
+        is_bad.then(|| (snapshot.clone(), found.clone()))
+    }
+
+    fn unreadable_by_kops(&self) -> Option<(Backup, Verification)> {
+        let newest = self.backups.all.iter().find(|backup| backup.source == Source::StateStore)?;
+        let found = self.backups.known.get(&newest.id).filter(|_| self.state_store.failure.is_none())?;
+        matches!(found, Verification::Unreadable(_)).then(|| (newest.clone(), found.clone()))
     }
 
     /// Whether a member was added to a running etcd, which hasn't filled its volume yet.

@@ -69,6 +69,11 @@ impl StateStore {
         }
     }
 
+    /// The errors of all calls that have failed.
+    pub fn errors(&self) -> impl Iterator<Item = &AwsError> {
+        self.failure.iter().chain(self.warnings.iter().filter_map(StateStoreWarning::aws_error))
+    }
+
     /// The failure, if it may be temporary.
     pub fn outage(&self) -> Option<&AwsError> {
         self.failure.as_ref().filter(|error| error.is_transient)
@@ -113,8 +118,6 @@ impl StateStore {
                 match problem.risk() {
                     Risk::AnyTime => return Err(StateStoreError::BackupStore(problem.into())),
                     Risk::Possible => warnings.push(StateStoreWarning::BackupStore(problem)),
-                    // A plan shows the age of its backup, and a cluster that needs a restore makes no new ones.
-                    Risk::None => {}
                 }
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, and the backups that
 //! somebody has read. The last one has an attribute for each backup, so that invocations can write to it at the same time.
+//! One more item has the findings that the audit has seen and sent.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
 
@@ -33,6 +34,8 @@ const CHECK: &str = "/check";
 const DAILY_RUN: &str = "/daily";
 const DRILLS: &str = "/drill";
 const BACKUPS: &str = "/backups";
+/// The key of the audit's record of alerts. template.yaml lets the audit write no other.
+pub const ALERTS: &str = "/alerts";
 
 /// Access to the records. Without a place for them in the settings, all are empty, and nothing is remembered.
 #[derive(Clone, Copy, Debug)]
@@ -136,7 +139,7 @@ impl<'a> Records<'a> {
     }
 
     /// Changes a record, and begins again if somebody else has written it meanwhile.
-    async fn update<T>(self, key: &str, change: impl Fn(&mut Record<T>)) -> Result<(), RecordsError>
+    pub async fn update<T>(self, key: &str, change: impl Fn(&mut Record<T>)) -> Result<(), RecordsError>
     where
         T: Serialize + DeserializeOwned,
     {
@@ -157,7 +160,7 @@ impl<'a> Records<'a> {
             Some(RecordsPlace::File(path)) => file::read(path)?.into_values().collect(),
         };
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
-        for (key, item) in items.iter().filter_map(|item| Some((item.get(KEY)?, item))) {
+        for (key, item) in items.iter().filter_map(|item| Some((item.get(KEY).filter(|key| *key != ALERTS)?, item))) {
             let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
             let remembered = all.entry(cluster.into()).or_default();
             match topic {

@@ -93,7 +93,12 @@ impl World {
 
     /// Attaches the last volume.
     fn attach(&mut self) -> &mut Self {
-        let attachment = Attachment { instance: "i-1".into(), device: String::new(), delete_on_termination: false };
+        let attachment = Attachment {
+            instance: "i-1".into(),
+            device: String::new(),
+            delete_on_termination: false,
+            since: Timestamp::UNIX_EPOCH,
+        };
         self.volumes.last_mut().unwrap().attachment = Some(attachment);
         self
     }

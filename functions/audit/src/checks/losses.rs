@@ -1,11 +1,8 @@
 //! Turns what the members of a cluster lack into findings.
 
-use std::collections::BTreeSet;
-
 use etcd_backup_core::format::{NO_KOPS, count, utc};
-use etcd_backup_core::health::Member;
+use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
-use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Lack, Uncertainty};
 use itertools::Itertools;
 
@@ -29,18 +26,14 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {
         return Vec::new();
     }
-    let next_step = if health.etcd_clusters().any(|etcd_cluster| health.needs_restore(etcd_cluster)) {
-        let plan = context.shell.plan(name);
-        format!("Restore the cluster. Until that is done, {NO_KOPS}. This shows the plan:\n{plan}")
-    } else {
-        replace_volumes(context, cluster)
-    };
+    let (next_step, topic) = next_step(context, cluster);
     if health.all_members().all(|member| member.volume.is_none()) {
         let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
         let finding = Finding::critical(Kind::VolumeMissing, message, next_step);
         return vec![finding.obstacle_if(cluster.backups.is_empty())];
     }
-    health.etcd_clusters().flat_map(|etcd_cluster| of_etcd_cluster(cluster, etcd_cluster, &next_step)).collect()
+    let findings = health.etcd_clusters().flat_map(|etcd_cluster| of_etcd_cluster(cluster, etcd_cluster, &next_step));
+    findings.map(|finding| Finding { topic, ..finding }).collect()
 }
 
 fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, next_step: &str) -> Vec<Finding> {
@@ -59,8 +52,9 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
     }
     let effect = if needs_restore { ", so etcd has lost its quorum" } else { "" };
     // The other members fill a blank volume, if enough of them are left.
-    let lost =
-        members.iter().filter(|member| !member.has_data() && (needs_restore || member.lack != Some(Lack::Blank)));
+    let may_be_filled =
+        |member: &Member| member.lack == Some(Lack::Blank) && member.filling != Filling::Stuck && !needs_restore;
+    let lost = members.iter().filter(|member| !member.has_data() && !may_be_filled(member));
     let findings = lost.filter_map(|Member { key, lack, .. }| {
         let lack = (*lack)?;
         Some(finding(format!("{key} of {name} {lack}{effect}.")).of_member(key).with_cause(format!("{name} {lack}")))
@@ -70,45 +64,61 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
 
 /// etcd has no quorum, but would have one if the control-plane nodes attached their volumes.
 pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let (health, main) = (&cluster.health, &MAIN.into());
-    let is_known = !matches!(health.state(), ClusterState::Unknown(_));
-    if health.has_quorum(main) || health.needs_restore(main) || !is_known || cluster.is_restoring() {
+    let health = &cluster.health;
+    if !health.only_lacks_nodes() || cluster.is_stopped || cluster.is_starting(context.now) || cluster.is_restoring() {
         return None;
     }
     let message = format!("{}: {}", cluster.name, health.state().text());
     let activities = context.shell.scaling_activities();
     let next_step = format!("Its data is still there. See why its control-plane nodes don't come back:\n{activities}");
-    Some(Finding::warning(Kind::EtcdWarning, message, next_step))
+    Some(Finding::critical(Kind::EtcdWarning, message, next_step))
 }
 
 /// A sentence on what is left to restore from, and a line on the long lock.
 fn backups(cluster: &AuditedCluster) -> String {
     let Some(newest) = cluster.backups.first() else {
-        return "No backup of it was found.".to_owned();
+        let is_unread = cluster.state_store.failure.is_some();
+        return if is_unread { "Its backups can't be read." } else { "No backup of it was found." }.to_owned();
     };
     let (backups, lock) = (count(cluster.backups.len(), "backup"), long_lock(cluster).unwrap_or_default());
     format!("It has {backups}, the newest from {}.{lock}", utc(newest.at))
 }
 
-/// What to do if most volumes of each etcd cluster are left, so that etcd still works.
-fn replace_volumes(context: &Context, cluster: &AuditedCluster) -> String {
-    let members = || cluster.health.all_members();
-    let with_lack = |lack| members().filter(move |member| member.lack == Some(lack));
-    let failed = with_lack(Lack::Failed).filter_map(|member| cluster.volume_of(member));
-    let commands = failed.map(|volume| remove_from_cluster(context, volume)).join("\n");
-    if !commands.is_empty() {
-        return format!("kops takes a failed volume for a working one. Remove its tags, and audit again:\n{commands}");
+/// What to do about the missing volumes of a cluster, and the topic that says more.
+fn next_step(context: &Context, cluster: &AuditedCluster) -> (String, &'static str) {
+    let health = &cluster.health;
+    let plan = format!("Until that is done, {NO_KOPS}. This shows the plan:\n{}", context.shell.plan(&cluster.name));
+    if health.etcd_clusters().any(|etcd_cluster| health.needs_restore(etcd_cluster)) {
+        return (format!("Restore the cluster. {plan}"), Kind::VolumeMissing.into());
     }
-    // The node of a lost volume has the member's other volumes, or none at all.
-    let lost = BTreeSet::from_iter(with_lack(Lack::NoVolume).map(|member| &member.key.member));
-    let holder = |member: &Member| Some(&cluster.volume_of(member)?.attachment.as_ref()?.instance);
-    let mut nodes = BTreeSet::from_iter(cluster.nodes.iter().filter(|(_, node)| node.runs_etcd).map(|(id, _)| id));
-    nodes.retain(|node| members().all(|member| holder(member) != Some(node)));
-    nodes.extend(members().filter(|member| lost.contains(&member.key.member)).filter_map(holder));
-    let terminations = nodes.into_iter().map(|node| format!("\n{}", context.shell.terminate([node])));
-    format!(
-        "etcd still works. Create a blank volume for it to fill, and replace the node, one at a time:\n{}{}",
-        ShellCommand::kops_update(&cluster.name),
-        String::from_iter(terminations)
-    )
+    if !health.has_proven_quorum(&MAIN.into()) {
+        let advice = format!(
+            "etcd may have lost its quorum, because another member has a new volume that may still be blank. If kubectl \
+             gets no answer, restore the cluster. {plan}"
+        );
+        return (advice, Kind::VolumeMissing.into());
+    }
+    let failed = health.all_members().filter(|member| member.lack == Some(Lack::Failed));
+    let commands =
+        failed.filter_map(|member| Some(remove_from_cluster(context, cluster.volume_of(member)?))).join("\n");
+    let advice = if commands.is_empty() {
+        "The other members have all the data, so don't restore. Replace the member before another one fails.".to_owned()
+    } else {
+        format!("kops takes a failed volume for a working one. Remove its tags, and audit again:\n{commands}")
+    };
+    (advice, "one-lost-member")
+}
+
+/// A stack in the wrong Region would otherwise say "OK" for ever.
+pub fn cluster_missing(context: &Context) -> Option<Finding> {
+    let has_none = context.clusters.is_empty() && context.deleted.is_empty() && context.off.is_empty();
+    if !has_none || context.settings.is_local() {
+        return None;
+    }
+    let message = format!("No clusters were found in {}, so this stack protects nothing.", context.shell.region);
+    Some(Finding::warning(
+        Kind::ClusterMissing,
+        message,
+        "Deploy the stack in the account and Region of your clusters.",
+    ))
 }

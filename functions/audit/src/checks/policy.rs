@@ -9,6 +9,14 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 
+/// An outage of DLM is only a doubt. A denial lasts, and hides all findings about the policy.
+pub fn policy_unreadable(context: &Context) -> Option<Finding> {
+    let error = context.account.dlm_failure.as_ref().filter(|error| error.is_denied())?;
+    let message = format!("The DLM policy can't be read, so its state and its retention aren't checked:\n{error}");
+    let next_step = format!("When that is solved, audit again:\n{}", context.shell.audit(None));
+    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step))
+}
+
 /// This also names the clusters that lack snapshots because of it.
 pub fn policy_missing(context: &Context) -> Option<Finding> {
     let account = context.account;

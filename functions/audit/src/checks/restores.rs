@@ -9,6 +9,13 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 
+pub fn records_unreadable(context: &Context) -> Option<Finding> {
+    let error = context.account.records_failure.as_ref()?;
+    let message = format!("The checks, drills and restores of all clusters are unknown, because {error}");
+    let next_step = format!("When that is solved, audit again:\n{}", context.shell.audit(None));
+    Some(Finding::warning(Kind::NotRestorable, message, next_step))
+}
+
 /// This looks at all records, because nothing else may be left of a cluster during its restore.
 pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -1,19 +1,19 @@
 //! The checks of snapshots.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::{ENABLED, our_schedule, pairs};
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, Tags, owner};
-use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, create_tags, has_etcd_tag};
-use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::format::{sanitize, short_list, utc};
-use etcd_backup_core::ids::{ClusterName, MemberKey};
+use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, create_tags, has_etcd_tag, is_quorum};
+use etcd_backup_core::format::{count, sanitize, short_list, utc};
+use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind, Severity, described};
+use crate::runs::Runs;
 
 /// Without a snapshot for this long, a change of the DLM policy is no excuse.
 const GAP_AFTER_POLICY_CHANGE: SignedDuration = SignedDuration::from_hours(48);
@@ -64,7 +64,8 @@ pub fn with_effect<'a>(
     finding
 }
 
-fn latest_snapshot(cluster: &AuditedCluster, key: &MemberKey) -> Option<Timestamp> {
+/// The time of a member's latest completed snapshot.
+pub fn latest_snapshot(cluster: &AuditedCluster, key: &MemberKey) -> Option<Timestamp> {
     let completed = cluster.snapshots_of(key).iter().find(|snapshot| snapshot.state == SnapshotState::Completed);
     completed.map(|snapshot| snapshot.started)
 }
@@ -102,31 +103,38 @@ fn has_wrong_tags(volume: &Volume) -> bool {
     owner(&volume.tags) != Some((membership.cluster, membership.key))
 }
 
-/// Only judges volumes that have existed for long enough, with the same DLM policy and without a restore.
+/// Most members of `main` lack the snapshot of a daily run, or a volume lacks over a quarter of a schedule's.
 pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let policy = context.account.adopted_policy()?;
-    let last_change = cluster.restored_at().max(Some(policy.modified));
-    let is_new = |one: &&Snapshot| one.state == SnapshotState::Completed && one.started >= context.due_run;
+    context.account.adopted_policy()?;
+    let next_step = "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.";
+    let finding = |message| Finding::warning(Kind::RetentionWrong, message, next_step);
     // For the others, snapshot_missing or volume_not_targeted says why.
-    let gets_snapshots =
-        |volume: &&Volume| context.settings.targets(&volume.tags) && context.taken_of(volume).iter().any(is_new);
+    let judged = cluster.etcd.volumes.iter().filter(|(_, volumes)| gets_snapshots(context, volumes[0])).collect_vec();
+    let judged_of_main = judged.iter().filter(|(key, _)| key.is_main()).count();
+    let daily = Runs::of_main(context, cluster);
+    if !daily.missing.is_empty() && is_quorum(judged_of_main, cluster.health.members(&MAIN.into()).len()) {
+        return Some(finding(format!(
+            "{} lacks the snapshots of {} of the last {}: {}.",
+            cluster.name,
+            daily.missing.len(),
+            count(daily.due(), "daily run"),
+            short_list(daily.missing.iter().copied().map(utc), NAMED_MAX)
+        )));
+    }
     context.schedules.iter().find_map(|schedule| {
-        let count = schedule.retain_count;
-        let first_run = schedule.first_kept_run(context.now);
-        let missing = |volume: &Volume| count - runs_with_snapshot(schedule, context.now, context.taken_of(volume));
-        let volumes = cluster
-            .volumes()
-            .filter(|volume| last_change.max(Some(volume.created)) < Some(first_run))
-            .filter(|volume| gets_snapshots(volume) && missing(volume) * 4 > count)
-            .collect_vec();
-        let message = format!(
-            "{} of the last {count} runs of the schedule \"{}\" left no snapshot of {}.",
-            volumes.iter().copied().map(missing).max()?,
+        let kept = schedule.retain_count;
+        let (volumes, missing): (Vec<_>, Vec<_>) = judged
+            .iter()
+            .map(|(key, volumes)| (volumes[0], Runs::of_member(context, cluster, schedule, key)))
+            .filter(|(_, runs)| runs.lacks_too_many(schedule))
+            .map(|(volume, runs)| (volume, runs.missing.len()))
+            .unzip();
+        let finding = finding(format!(
+            "{} of the last {kept} runs of the schedule \"{}\" left no snapshot of {}.",
+            missing.iter().max()?,
             schedule.name,
             short_list(volumes.iter().copied().map(described), NAMED_MAX)
-        );
-        let next_step = "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.";
-        let finding = Finding::warning(Kind::RetentionWrong, message, next_step);
+        ));
         Some(match volumes[..] {
             [only] => finding.of_volume(only),
             _ => finding,
@@ -134,17 +142,10 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     })
 }
 
-/// How many of a schedule's last runs have left a usable snapshot, of as many runs as it keeps.
-pub fn runs_with_snapshot(schedule: &SnapshotSchedule, now: Timestamp, snapshots: &[&Snapshot]) -> i32 {
-    let first_run = schedule.first_kept_run(now);
-    let runs: BTreeSet<Timestamp> = snapshots
-        .iter()
-        .filter(|snapshot| snapshot.is_usable() && snapshot.started >= first_run)
-        .filter(|snapshot| snapshot.schedule() == Some(schedule.name))
-        .map(|snapshot| schedule.latest_run(snapshot.started))
-        .collect();
-    // If the next run has begun, DLM may already have deleted the snapshot of the first one.
-    (runs.len() as i32).min(schedule.retain_count)
+/// Whether our DLM policy has taken a snapshot of a volume since the due run, and will take more.
+pub fn gets_snapshots(context: &Context, volume: &Volume) -> bool {
+    let is_new = |one: &&Snapshot| one.state == SnapshotState::Completed && one.started >= context.due_run;
+    context.settings.targets(&volume.tags) && context.taken_of(&volume.id).iter().any(is_new)
 }
 
 /// Checks the latest snapshot that our schedules took of each volume. Other schedules may add other tags.
@@ -187,7 +188,7 @@ fn missing_tags<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapsh
     let is_ours =
         |snapshot: &&&Snapshot| context.schedules.iter().any(|schedule| snapshot.schedule() == Some(schedule.name));
     let latest = context
-        .taken_of(volume)
+        .taken_of(&volume.id)
         .iter()
         .filter(|snapshot| snapshot.started <= context.now)
         .filter(is_ours)

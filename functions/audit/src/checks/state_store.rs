@@ -1,15 +1,21 @@
 //! The checks of kops's state store.
 
-use etcd_backup_core::state_store::{Risk, StateStoreWarning};
+use etcd_backup_core::format::utc;
+use etcd_backup_core::shell::ShellCommand;
+use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 use crate::verdict::check_again;
 
+/// The time between two backups of kops, unless its spec has a longer one.
+const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);
 /// The advice for these kinds is safe while a file is missing in the state store.
-const SAFE_ADVICE: [Kind; 9] = [
+const SAFE_ADVICE: [Kind; 10] = [
+    Kind::BackupsStopped,
     Kind::StateStoreUnsafe,
     Kind::SnapshotMissing,
     Kind::VolumeNotTargeted,
@@ -28,8 +34,7 @@ pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
     if !SAFE_ADVICE.contains(&finding.kind)
         && let Some(name) = &finding.cluster
         && let Some(cluster) = context.clusters.get(name)
-        && let problems = cluster.store_problems(context.now)
-        && problems.iter().any(|found| found.risk() != Risk::None)
+        && !cluster.store_problems(context.now).is_empty()
     {
         finding.next_step = format!(
             "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:\n{}",
@@ -53,9 +58,7 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
 }
 
 pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let store = &cluster.state_store;
-    let mut errors = store.failure.iter().chain(store.warnings.iter().filter_map(StateStoreWarning::aws_error));
-    let error = errors.find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
+    let error = cluster.state_store.errors().find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
     let message = format!(
         "The state store of {} can't be read, so its control files and kops's backups aren't checked:\n{error}",
         cluster.name
@@ -70,14 +73,7 @@ pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<
         return Vec::new();
     }
     let problems = cluster.store_problems(context.now);
-    // Without its volumes, etcd-manager makes no backups.
-    let lacks_volumes = |name| {
-        cluster.health.needs_restore(name) && cluster.health.members(name).iter().any(|member| member.volume.is_none())
-    };
-    let problems = problems.iter().filter(|problem| {
-        problem.risk() != Risk::None || !(lacks_volumes(&problem.etcd_cluster) || cluster.is_restoring())
-    });
-    let findings = problems.map(|problem| {
+    let findings = problems.iter().map(|problem| {
         let cause = problem.bucket_with_rule().map_or(format!("{} {}", cluster.name, problem.cause()), str::to_owned);
         Finding::critical(Kind::StateStoreUnsafe, problem.message(), problem.next_step(context.shell))
             .with_cause(cause)
@@ -85,6 +81,49 @@ pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<
             .of_etcd_cluster(&problem.etcd_cluster)
     });
     findings.collect()
+}
+
+/// kops makes no backups while etcd has no quorum. If all volumes are attached, nothing else shows that.
+pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for store in stores_that_get_backups(cluster) {
+        let (name, etcd_cluster) = (&cluster.name, &store.etcd_cluster);
+        let newest = store.newest_backup(context.now).map(|backup| backup.at);
+        if newest.max(attached_since(cluster, store)) >= Some(backup_due_since(store, context.now)) {
+            continue;
+        }
+        let newest =
+            newest.map_or("The state store has none".to_owned(), |at| format!("The newest is from {}", utc(at)));
+        let message = format!(
+            "kops has stopped making backups of {etcd_cluster} of {name}, as it does while etcd has no quorum. {newest}."
+        );
+        let next_step = format!("See whether etcd is down:\n{}", ShellCommand::new("kubectl get namespaces"));
+        let finding = Finding::critical(Kind::BackupsStopped, message, next_step);
+        findings.push(finding.with_cause(name.as_str()).of_etcd_cluster(etcd_cluster));
+    }
+    findings
+}
+
+/// A working etcd has a backup from this time or later: three intervals ago.
+pub fn backup_due_since(store: &BackupStore, now: Timestamp) -> Timestamp {
+    let interval = store.backup_interval.unwrap_or_default().max(BACKUP_INTERVAL);
+    now.checked_sub(interval.saturating_mul(3)).unwrap_or(Timestamp::MIN)
+}
+
+/// Leaves out the backup stores for which it is known why they get no backups.
+fn stores_that_get_backups<'a>(cluster: &'a AuditedCluster) -> impl Iterator<Item = &'a BackupStore> {
+    let health = &cluster.health;
+    let may_run = !health.state().is_down() && !cluster.is_restoring();
+    let running = health.etcd_clusters().filter(move |name| may_run && !health.needs_restore(name));
+    let stores = running.filter_map(|name| cluster.state_store.backup_store(name));
+    stores.filter(|store| store.files.contains(CREATED) && store.files.contains(SPEC))
+}
+
+/// Since when most volumes of an etcd cluster are attached. A cluster that has just started has only old backups.
+fn attached_since(cluster: &AuditedCluster, store: &BackupStore) -> Option<Timestamp> {
+    let members = cluster.health.members(&store.etcd_cluster);
+    let times = members.iter().filter_map(|member| Some(cluster.volume_of(member)?.attachment.as_ref()?.since));
+    times.sorted().nth(members.len() / 2)
 }
 
 pub fn bucket_unversioned(context: &Context) -> Vec<Finding> {

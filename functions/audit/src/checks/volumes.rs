@@ -151,7 +151,7 @@ fn lost_target_tag<'a>(context: &'a Context, volume: &Volume) -> Option<&'a (Str
         return None;
     }
     let mut usual = tags_of_others(context, volume);
-    usual.extend(context.taken_of(volume).iter().map(|one| &*one.tags));
+    usual.extend(context.taken_of(&volume.id).iter().map(|one| &*one.tags));
     context.settings.neutral_target_tags().find(|(key, value)| usual.iter().any(|tags| tags.get(key) == Some(value)))
 }
 

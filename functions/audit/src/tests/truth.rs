@@ -128,7 +128,7 @@ fn with_a_stack() {
         // Volumes
         (|account| blank(account, "a,b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "3 h ago"),
         (|account| blank(account, "b,c", "22T04:35"), "CRITICAL, yes, volume_missing", "so etcd has lost its quorum"),
-        (|account| blank(account, "b", "22T04:35"), "OK, yes", ""),
+        (|account| blank(account, "b", "22T04:35"), "No findings, yes", "no backup shows yet that it has data"),
         (|account| lose(account, &["vol-main-b", "vol-main-c"]), "CRITICAL, yes, volume_missing", "so etcd has lost"),
         (
             |account| {
@@ -138,7 +138,7 @@ fn with_a_stack() {
                 remove_since(account, "vol-main-b", "01T00:00");
                 remove_since(account, "vol-main-c", "01T00:00");
             },
-            "OK, yes",
+            "No findings, yes",
             "",
         ),
         (
@@ -172,23 +172,23 @@ fn with_a_stack() {
             "CRITICAL, yes, restore_unfinished",
             "between its old volumes and the new ones",
         ),
-        (detach_two_restored_volumes, "WARNING, yes, etcd_warning", "main/c has a volume that isn't attached"),
+        (detach_two_restored_volumes, "CRITICAL, yes, etcd_warning", "main/c has a volume that isn't attached"),
         // etcd begins anew, or stops.
         (|account| backed_up(account, "22T07:15", "22T06:50"), "OK, yes", ""),
-        (|account| backed_up(account, "22T07:15", "22T07:10"), "CRITICAL, no, not_restorable", "began anew"),
+        (|account| backed_up(account, "22T07:15", "22T07:10"), "CRITICAL, no, not_restorable", "an empty one"),
         (
             |account| {
                 blank(account, "a,b,c", "22T07:05");
                 backed_up(account, "22T07:15", "01T00:00");
             },
             "CRITICAL, no, not_restorable",
-            "began anew at 2026-11-22 07:05",
+            "an empty one at 2026-11-22 07:05",
         ),
-        (|account| backed_up(account, "22T05:30", "01T00:00"), "OK, yes", ""),
-        (|account| backed_up(account, "22T05:29", "01T00:00"), "CRITICAL, yes, state_store_unsafe", "has stopped"),
+        (|account| backed_up(account, "22T06:45", "01T00:00"), "OK, yes", ""),
+        (|account| backed_up(account, "22T06:44", "01T00:00"), "CRITICAL, yes, backups_stopped", "has stopped"),
         (
             |account| {
-                backed_up(account, "22T03:30", "01T00:00");
+                backed_up(account, "22T04:30", "01T00:00");
                 let store = account.state_stores.values_mut().next().unwrap();
                 store.backup_stores[0].backup_interval = Some(SignedDuration::from_hours(1));
             },
@@ -226,7 +226,7 @@ fn without_a_stack() {
         ),
         (
             |account| {
-                account.with_control_plane.insert("k8s".into());
+                account.with_control_plane.insert("k8s".into(), 3);
                 account.policies.ours.clear();
                 account.volumes.clear();
                 account.snapshots.clear();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Doubt, Next, TAKEN_TOGETHER};
+use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Doubt, Next, TAKEN_TOGETHER, Unusable};
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode, Locks, days};
 use etcd_backup_core::restore::Kept;
@@ -35,6 +35,8 @@ pub enum LockStep {
     },
     /// The last good snapshot before a loss has a lock that ours could only shorten.
     AlreadyKept(SnapshotId),
+    /// These are all snapshots of the latest daily run. Only later ones are good.
+    NoneGood(Unusable),
     Nothing,
 }
 
@@ -97,6 +99,11 @@ impl Lockable<'_> {
         let daily = self.filter(|backup| self.daily.contains(&backup.id)).all;
         let latest = daily.first()?.at;
         let run = daily.iter().take_while(|backup| backup.at + TAKEN_TOGETHER >= latest);
+        let is_unread = |backup: &Backup| !backups.known.contains_key(&backup.id);
+        let is_bad = |backup: &Backup| !is_unread(backup) && backups.metadata(backup).is_none();
+        if run.clone().all(is_bad) && read.good().any(|(other, _)| other.id.snapshot().is_some() && other.at > latest) {
+            return Some(LockStep::NoneGood(run.map(|one| (one.clone(), backups.known[&one.id].clone())).collect()));
+        }
         let (locked, mut unlocked): (Vec<_>, Vec<_>) =
             run.partition(|backup| backup.id.snapshot().is_some_and(|id| self.locks.contains_key(id)));
         if locked.iter().any(|backup| backups.metadata(backup).is_some()) {
@@ -106,7 +113,6 @@ impl Lockable<'_> {
         if let Next::Take(best, _) = read.filter(|backup| backup.id.snapshot().is_some()).newest() {
             unlocked.sort_by_key(|backup| backup.source != best.source);
         }
-        let is_unread = |backup: &Backup| !backups.known.contains_key(&backup.id);
         let is_good = |backup: &Backup| backups.metadata(backup).is_some() && !backups.is_doubtful(backup);
         let backup = unlocked.into_iter().find(|backup| is_unread(backup) || is_good(backup))?;
         // DLM never deletes a snapshot that is still locked when its turn comes.
@@ -185,6 +191,7 @@ mod tests {
             LockStep::Read(backup) => format!("read {}", backup.id),
             LockStep::Lock { snapshot, mode, days } => format!("{snapshot}:{mode}:{days}"),
             LockStep::AlreadyKept(snapshot) => format!("{snapshot} is kept"),
+            LockStep::NoneGood(_) => "none is good".to_owned(),
             LockStep::Nothing => "nothing".to_owned(),
         }
     }
@@ -203,6 +210,7 @@ mod tests {
             ("pA", "", "0-1:governance:7"),
             ("HA", "", "0-1:governance:7"),
             ("H", "", "nothing"),
+            ("Hx Hx", "", "none is good"),
             // The lock ends at least a day before DLM's turn.
             ("A", "9", "0-0:governance:7"),
             ("A", "8", "0-0:governance:6"),

@@ -47,7 +47,8 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     warnings.extend(unfinished.take(3).map(Warning::TakesOver));
     let is_restored = |name: &_| keys.iter().any(|key| key.etcd_cluster == *name);
     warnings.extend(inventory.state_store.check(is_restored, now)?.into_iter().map(Warning::StateStore));
-    let state = situation.health(now).state().clone();
+    let health = situation.health(now);
+    let state = health.state().clone();
     let plan = Plan {
         id: RestoreId::random(),
         event: situation.event.clone(),
@@ -55,6 +56,8 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         made_at: now,
         surviving_data: surviving_data(situation, &state, &backup, began_at),
         state,
+        bad_backups: health.bad_backups().clone(),
+        has_unfilled_member: health.unfilled().next().is_some(),
         backup,
         data,
         members,

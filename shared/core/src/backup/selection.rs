@@ -74,6 +74,15 @@ impl Backups {
         }
     }
 
+    /// The backups that are known to be good, newest first.
+    pub fn good(&self) -> impl Iterator<Item = (&Backup, &BackupMetadata)> {
+        self.all.iter().filter_map(|backup| Some((backup, self.metadata(backup)?)))
+    }
+
+    pub fn is_damaged(&self, backup: &Backup) -> bool {
+        matches!(self.known.get(&backup.id), Some(Verification::Damaged(_)))
+    }
+
     /// Whether an attempt to read a backup has failed.
     pub fn has_unreadable(&self) -> bool {
         self.known.values().any(|verification| matches!(verification, Verification::Unreadable(_)))

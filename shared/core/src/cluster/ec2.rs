@@ -55,6 +55,9 @@ pub struct Attachment {
     pub device: String,
     /// Whether EC2 deletes the volume when it terminates the instance.
     pub delete_on_termination: bool,
+    /// When it was attached.
+    #[serde(skip)]
+    pub since: Timestamp,
 }
 
 /// Whether a volume can be used.
@@ -139,6 +142,7 @@ pub struct ControlPlaneNode {
     pub is_terminating: bool,
     /// Whether it runs etcd. Nodes that only run an API server don't.
     pub runs_etcd: bool,
+    pub launched: Timestamp,
     /// The volumes that it has attached.
     pub volumes: Vec<VolumeId>,
 }

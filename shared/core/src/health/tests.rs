@@ -61,14 +61,28 @@ fn attached(id: &str, tags: Tags) -> Volume {
         zone: String::new(),
         kind: VolumeKind::default(),
         encryption: None,
-        attachment: Some(Attachment { instance: "i-1".into(), device: String::new(), delete_on_termination: false }),
+        attachment: Some(Attachment {
+            instance: "i-1".into(),
+            device: String::new(),
+            delete_on_termination: false,
+            since: Timestamp::UNIX_EPOCH,
+        }),
         tags,
     }
 }
 
 fn state_with(volumes: &[Volume], backups: &Backups) -> ClusterState {
+    health_with(volumes, backups).state().clone()
+}
+
+fn health_with(volumes: &[Volume], backups: &Backups) -> Health {
     let name = &"k8s".into();
-    let node = ControlPlaneNode { is_terminating: false, runs_etcd: true, volumes: Vec::new() };
+    let node = ControlPlaneNode {
+        is_terminating: false,
+        runs_etcd: true,
+        launched: Timestamp::UNIX_EPOCH,
+        volumes: Vec::new(),
+    };
     let observed = Observation {
         name,
         volumes: volumes.iter().collect(),
@@ -79,7 +93,7 @@ fn state_with(volumes: &[Volume], backups: &Backups) -> ClusterState {
         backups,
         now: NOW,
     };
-    Health::of(&observed).state().clone()
+    Health::of(&observed)
 }
 
 #[test]
@@ -108,6 +122,50 @@ fn the_volumes_show_the_state() {
         ("U 2 1", "unknown"),
     ] {
         assert_eq!(state(members).name(), expected, "{members}");
+    }
+}
+
+/// `main/b` got a blank volume 5 hours ago. Each letter is a backup of one of the hours since.
+///
+/// kops has made `k` with the old members, `K` with a new one, and `u`, which nobody has read. Of the volume's own
+/// snapshots, `G` is good, `x` is blank, and `?` wasn't read.
+#[test]
+fn only_evidence_shows_that_a_volume_is_filled() {
+    use Filling::*;
+    let volumes = ["a", "b", "c"].map(|member| {
+        let tags = [("KubernetesCluster", "k8s".to_owned()), ("k8s.io/etcd/main", format!("{member}/a,b,c"))];
+        let volume = attached(member, tags.map(|(key, value)| (key.to_owned(), value)).into());
+        if member == "b" { Volume { created: NOW - 5.hours(), ..volume } } else { volume }
+    });
+    for (letters, filling, has_bad_snapshot) in [
+        ("", Unproven, false),
+        ("u", Unproven, false),
+        ("k?", Unproven, false),
+        ("k", Stuck, false),
+        ("xku", Stuck, false),
+        ("KxK", Stuck, false),
+        ("K", Done, false),
+        ("xK", Done, false),
+        ("kG", Done, false),
+        ("Gx", Done, true),
+    ] {
+        let mut backups = Backups::default();
+        for (hours, letter) in [6, 4, 3, 2].into_iter().zip(format!("k{letters}").chars()) {
+            let id = BackupId::Snapshot(hours.to_string().into());
+            let good = |member_ids| Verification::Good(BackupMetadata { member_ids, ..BackupMetadata::default() });
+            let found = match letter {
+                'k' => Some(good(vec![1, 2, 3])),
+                'K' | 'G' => Some(good(vec![1, 4, 3])),
+                'x' => Some(Verification::Damaged("It is blank.".to_owned())),
+                _ => None,
+            };
+            backups.known.extend(found.map(|found| (id.clone(), found)));
+            let source = if "kKu".contains(letter) { Source::StateStore } else { Source::Volume("b".into()) };
+            backups.add(vec![Backup { id, at: NOW - hours.hours(), source, member: None, is_pending: false }]);
+        }
+        let health = health_with(&volumes, &backups);
+        let found = (health.members(&MAIN.into())[1].filling, !health.bad_backups().is_empty());
+        assert_eq!(found, (filling, has_bad_snapshot), "{letters}");
     }
 }
 

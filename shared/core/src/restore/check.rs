@@ -29,6 +29,11 @@ impl Check {
         }
     }
 
+    /// Whether it knows what has happened to etcd at this time. If it has passed, only its backup's time counts.
+    pub fn covers(&self, time: Timestamp) -> bool {
+        self.outcome.as_ref().map_or(self.began_at, |plan| plan.backup.at) >= time
+    }
+
     /// Why it hasn't passed, in the words of the plan.
     pub fn problem(&self, shell: &Shell) -> Option<String> {
         match &self.outcome {
@@ -49,6 +54,9 @@ impl Check {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DailyRun {
     pub began_at: Timestamp,
+    /// When the schedule has last looked whether the check must be repeated.
+    #[serde(default)]
+    pub reviewed_at: Timestamp,
     /// Whether its check has found no backup.
     pub has_no_backup: bool,
     /// The latest long lock, of this run or an earlier one. Only EC2 knows whether it still exists.

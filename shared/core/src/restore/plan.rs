@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::event::Event;
 use super::record::Record;
 use super::warning::Warning;
-use crate::backup::{Backup, BackupMetadata};
+use crate::backup::{Backup, BackupMetadata, Unusable};
 use crate::cluster::tags::{Tags, is_findable};
 use crate::cluster::{Encryption, Volume, VolumeKind};
 use crate::format::Truncated;
@@ -37,6 +37,12 @@ pub struct Plan {
     pub control_plane_nodes: BTreeSet<InstanceId>,
     /// The state of the cluster when the plan was made.
     pub state: ClusterState,
+    /// See [`Health::bad_backups`](crate::health::Health::bad_backups). The audit can't read backups itself.
+    #[serde(default)]
+    pub bad_backups: Unusable,
+    /// Whether a member had a new volume that wasn't known to have data.
+    #[serde(default)]
+    pub has_unfilled_member: bool,
     /// Why the cluster doesn't count as lost. `None` if it is lost, so that a restore may begin without a question.
     pub surviving_data: Option<SurvivingData>,
     /// What people should know before they agree.

@@ -53,6 +53,7 @@ pub enum Problem {
         is_paused: bool,
     },
     NothingToBackUp,
+    NothingToLock(Unusable),
     // During a restore
     BackupChanged(Unusable),
     DataRefused(String),
@@ -136,7 +137,7 @@ impl Problem {
             Records(error) => error.kind,
             Backup(error) => error.kind(),
             StateStore(_) => ErrorKind::StateStoreUnsafe,
-            TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
+            TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown | NothingToLock(_) => ErrorKind::NoBackup,
             UnknownMember(..) | NoNodeInZone { .. } | NothingToBackUp => ErrorKind::InvalidEvent,
             Deleted(deletion) if deletion.other_region().is_some() => ErrorKind::ClusterNotFound,
             Deleted(deletion) if matches!(deletion.files, Files::Lost(_)) => ErrorKind::StateStoreUnsafe,
@@ -187,6 +188,7 @@ impl Problem {
                 if event.at.is_some() { " from before that time" } else { "" },
                 shell.etcd_backup("list", cluster)
             ),
+            Self::NothingToLock(snapshots) => format!("The latest daily run has left no good snapshot:\n{snapshots}"),
             Self::EtcdVersionUnknown => {
                 "It is unknown which version of etcd the control-plane nodes run. Name kops's state store with \
                  --state, or in the stack's parameter StateStore, and try again."

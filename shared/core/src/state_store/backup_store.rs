@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
 use crate::cluster::CLOCK_SKEW_MAX;
-use crate::format::{sanitize, utc};
+use crate::format::sanitize;
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
 use crate::shell::{Shell, ShellCommand};
 
@@ -24,8 +24,6 @@ pub const SPEC: &str = "control/etcd-cluster-spec";
 pub const BACKUP: &str = "/_etcd_backup.meta";
 /// The end of the path of a command.
 const COMMAND: &str = "/_command.json";
-/// etcd-manager makes a backup every 15 minutes. With a longer interval, four of those may pass instead.
-const BACKUP_AGE_MAX: SignedDuration = SignedDuration::from_hours(2);
 /// How many waiting commands a message deletes. If there are more, the next message has them.
 const COMMANDS_MAX: usize = 10;
 
@@ -55,7 +53,7 @@ pub struct KopsBackup {
     pub at: Timestamp,
 }
 
-/// A reason why an etcd cluster may lose its data, or has no new backups in the state store.
+/// A reason why an etcd cluster may lose its data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStoreProblem {
     fault: Flaw,
@@ -80,14 +78,11 @@ enum Flaw {
     /// There is neither a control file nor a backup.
     Empty,
     Expires(BTreeMap<String, String>),
-    BackupOverdue,
 }
 
 /// The risk that etcd-manager empties or overwrites an etcd cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Risk {
-    /// There are only no new backups.
-    None,
     /// It happens if another file is lost.
     Possible,
     /// It can happen at any time, also after a restore.
@@ -128,15 +123,10 @@ impl BackupStore {
             (false, false) if newest_backup.is_none() => Some(Flaw::Empty),
             (false, false) => Some(Flaw::BothMissing),
         };
-        let age_max = BACKUP_AGE_MAX.max(self.backup_interval.unwrap_or_default().saturating_mul(4));
-        // A missing control file explains missing backups.
-        let is_overdue =
-            missing.is_none() && newest_backup.as_ref().is_none_or(|newest| now.duration_since(newest.at) > age_max);
         let faults = [
             (!commands.is_empty()).then_some(Flaw::CommandWaits),
             missing,
             (!self.expirations.is_empty()).then(|| Flaw::Expires(self.expirations.clone())),
-            is_overdue.then_some(Flaw::BackupOverdue),
         ];
         let problems = faults.into_iter().flatten().map(|fault| BackupStoreProblem {
             fault,
@@ -167,7 +157,6 @@ impl BackupStoreProblem {
             Flaw::CommandWaits | Flaw::CreatedMissing | Flaw::BothMissing => Risk::AnyTime,
             // If the backup store is empty, the control-plane nodes may use another one.
             Flaw::SpecMissing | Flaw::Empty | Flaw::Expires(_) => Risk::Possible,
-            Flaw::BackupOverdue => Risk::None,
         }
     }
 
@@ -202,13 +191,6 @@ impl BackupStoreProblem {
                 location.bucket,
                 files.iter().map(|(file, header)| format!("  {file}: {}", sanitize(header))).join("\n")
             ),
-            Flaw::BackupOverdue => format!(
-                "etcd-manager has stopped making backups of {name}, as it does while etcd is down. {}.",
-                match &self.newest_backup {
-                    Some(newest) => format!("The newest is from {}", utc(newest.at)),
-                    None => "The state store has none".to_owned(),
-                }
-            ),
         }
     }
 
@@ -236,12 +218,6 @@ impl BackupStoreProblem {
             Flaw::Expires(_) => format!(
                 "Remove the rule, or limit it to another prefix. This shows the rules:\n{}",
                 shell.s3("s3api get-bucket-lifecycle-configuration").option("--bucket", &location.bucket)
-            ),
-            Flaw::BackupOverdue => format!(
-                "Look for the reason in the log of etcd-manager:\n{}",
-                ShellCommand::new("kubectl --namespace kube-system logs --tail -1 --selector")
-                    .arg(format!("k8s-app=etcd-manager-{}", self.etcd_cluster))
-                    .words("| grep backup")
             ),
         }
     }
@@ -430,18 +406,6 @@ mod tests {
         etcd-backup audit --region eu-west-2
         etcd-manager makes backups again after all control-plane nodes have been replaced, one at a time or by a restore.
         "#);
-    }
-
-    #[test]
-    fn the_newest_backup_is_old() {
-        insta::assert_snapshot!(after(|store| {
-            store.files.retain(|file| file.starts_with("control/"));
-            store.files.insert("2026-11-21T07:15:12Z-000042/_etcd_backup.meta".to_owned());
-        }), @"
-        etcd-manager has stopped making backups of main of k8s.mycompany.tld, as it does while etcd is down. The newest is from 2026-11-21 07:15 UTC.
-        (warning) Look for the reason in the log of etcd-manager:
-        kubectl --namespace kube-system logs --tail -1 --selector 'k8s-app=etcd-manager-main' | grep backup
-        ");
     }
 
     /// The repair includes new control-plane nodes. They would apply the command.
