@@ -61,7 +61,7 @@ def test_a_healthy_cluster(aws, backed_up):
     }
     assert not aws.messages
     metrics = [json.loads(line) for line in aws.logs("audit").splitlines() if line.startswith('{"')]
-    assert [line.get("FindingsCritical") for line in metrics] == [None, 0]
+    assert [line.get("FindingsCritical") for line in metrics] == [0, 0]
     assert metrics[0]["Cluster"] == backed_up.name
     assert 0 < metrics[0]["BackupAgeHours"] < 1.5
 
@@ -251,16 +251,12 @@ def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer,
     assert f"{severity.upper()}  {cluster.name}  not_restorable" in checked_again
 
 
-def test_a_control_plane_node_that_has_lost_both_volumes_is_named(aws, backed_up):
-    node = backed_up.attached()["main/b"]
+def test_a_member_that_has_lost_both_volumes_gets_its_runbook(aws, backed_up):
     backed_up.lose_volumes("main/b", "events/b")
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_missing"]
-    assert f"--instance-ids {node}\n" in audit["text"]
-    assert "etcd-backup restore" not in audit["text"]
-    run_commands(aws, audit["text"])
-    aws.advance(minutes=5)
-    assert node not in backed_up.control_plane_nodes
+    assert "etcd-backup explain one-lost-member" in audit["text"]
+    assert "etcd-backup restore" not in audit["text"] and "kops update" not in audit["text"]
 
 
 @pytest.mark.parametrize(
@@ -316,6 +312,8 @@ def test_what_is_wrong_with_the_whole_state_store_is_one_finding(aws):
         aws.settings["STATE_STORE"] = store = cluster.write_control_files("my-kops-state", region="us-east-1")
     aws.invoke("converge", {})
     aws.advance(minutes=90)
+    for cluster in clusters:
+        cluster.back_up_by_kops(store, "us-east-1")
     s3 = aws.boto("s3", "us-east-1")
 
     def found():

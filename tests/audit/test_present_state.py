@@ -74,6 +74,7 @@ def test_backups_that_may_not_be_read_are_not_missing(aws, cluster):
     aws.permissions["audit"] = aws.permissions["restore"]
     answer = by_stack(aws)
     assert outline(answer) == (False, ["critical volume_missing", "warning state_store_unsafe"])
+    assert "Its backups can't be read" in answer["findings"][0]["message"]
     for text in (answer["text"], refusal(plan, aws, cluster).message):
         assert words.split()[-1] in text and "can't be read" in text
 
@@ -134,7 +135,7 @@ def test_etcd_that_is_emptied_after_the_daily_check(aws, cluster):
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.write_control_files("my-kops-state")  # as etcd-manager does when it has created an etcd cluster
     answer = aws.invoke("audit", {})
-    assert outline(answer) == (False, ["critical not_restorable"]) and "began anew" in answer["text"]
+    assert outline(answer) == (False, ["critical not_restorable"]) and "an empty one" in answer["text"]
     assert refusal(plan, aws, cluster).type == "BackupDoubtful"
 
 

@@ -1,5 +1,7 @@
 """Audits clusters daily for 60 days while random things happen to them. Every finding must be true, and none missing.
 
+Each fault must also reach SNS, and must not be called resolved while it lasts. Reads lag, and answers get lost.
+
 SEEDS=20 .venv/bin/python -m pytest -n 2 tests/audit/test_random_failures.py
 """
 
@@ -43,9 +45,11 @@ class Day:
         self.choose(random.choice(clusters))
         self.expected = []
         self.audit = {}
+        self.first_message = len(aws.messages)
 
     def choose(self, cluster):
         self.cluster, self.member = cluster, self.random.choice(cluster.members)
+        self.node = cluster.attached()[self.member]
 
     def expect(self, kind, member=None):
         self.expected.append((kind, self.cluster.name, member))
@@ -87,6 +91,8 @@ class Day:
         if not self.has_missed_a_run():
             self.aws.planned_snapshots[self.cluster.volumes[self.member]] = ["error"] * 3
             self.expect("snapshot_missing", self.member)
+            if self.cluster is self.small and self.member == "main/a":
+                self.cluster.gap_at = self.aws.now
 
     def remove_target_tags(self):
         if not self.has_missed_a_run():
@@ -94,6 +100,7 @@ class Day:
                 Resources=[*self.cluster.volumes.values()], Tags=[{"Key": "k8s.io/role/master"}]
             )
             self.expect("volume_not_targeted")
+            self.cluster.gap_at = self.aws.now
 
     def remove_tag(self):
         del self.aws.ec2.tags[self.cluster.volumes[self.member]]["Name"]
@@ -150,18 +157,52 @@ class Day:
     def found(self):
         """The findings, with the member if there is one."""
         self.aws.invoke("restore", SCHEDULED_EVENT)
-        self.audit = self.aws.invoke("audit", {})
+        self.audit = self.aws.invoke("audit", {"alert": False})
         assert_audit_is_consistent(self.audit)
         findings = self.audit["findings"]
         places = [f"{found['etcd_cluster']}/{found['member']}" if "member" in found else None for found in findings]
-        return [(found["kind"], found.get("cluster"), place) for found, place in zip(findings, places, strict=True)]
+        found = [(found["kind"], found.get("cluster"), place) for found, place in zip(findings, places, strict=True)]
+        return [finding for finding in found if finding not in self.gaps()]
+
+    def gaps(self):
+        """The findings for a missed run of the last days. A new volume or a restore may end them early."""
+        since = self.aws.now - timedelta(days=4, hours=2)
+        clusters = [one for one in (self.large, self.small) if getattr(one, "gap_at", datetime.min) > since]
+        return [("retention_wrong", cluster.name, None) for cluster in clusters]
+
+    def disturb(self):
+        self.aws.reads_lag_seconds = self.random.choice([0, 0, 1, 5])
+        calls = ["sns Publish", "dynamodb PutItem", "dynamodb GetItem", "ec2 DeleteVolume", "ec2 DeleteSnapshot"]
+        self.aws.fail(*self.random.choice(calls).split(), drop_answer=True)
+
+    def audit_twice(self):
+        """Returns the kinds and clusters that today's messages have told, and those that they have called resolved."""
+        for _ in range(2):
+            self.aws.advance(seconds=10)
+            self.aws.invoke("audit", {"alert": "changes"})
+        text = "\n".join(message["message"] for message in self.aws.messages[self.first_message :])
+        told = {(kind, name) for name, kind in re.findall(r"^(?:CRITICAL|WARNING)  (\S+)  (\w+)", text, re.MULTILINE)}
+        return told, {*re.findall(r"The finding (\w+) of (\S+) is resolved", text)}
+
+    def check_alerts(self, standing):
+        """`standing` has what was told and isn't resolved."""
+        self.audit_twice()
+        unreadable = self.random.choice(["dlm GetLifecyclePolicies", "ec2 DescribeInstances", "dynamodb Scan"])
+        outage = self.aws.fail(*unreadable.split(), count=99, code="AccessDenied", status=403)
+        told, resolved = self.audit_twice()
+        outage.count = 0
+        faults = {(kind, name) for kind, name, _ in self.expected}
+        assert faults <= standing | told and not faults & resolved, (faults, standing, told, resolved)
+        assert told <= faults | {(kind, name) for kind, name, _ in self.gaps()} and not told & standing
+        return (standing | told) - resolved
 
     def follow_advice(self):
         """Does what the alert says."""
         text = self.audit["text"]
-        creates_volumes = "kops update cluster --name" in text
+        creates_volumes = "explain one-lost-member" in text
         if creates_volumes:
             self.cluster.update_by_kops()
+            self.aws.boto("ec2").terminate_instances(InstanceIds=[self.node])
             self.aws.advance(minutes=5)
         if "\naws ec2 " in text:
             run_commands(self.aws, text)
@@ -189,7 +230,7 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
     aws.settings = {"RETAIN_COUNT": "4", "HOURLY_RETAIN_COUNT": "8", "DRILL_INTERVAL_DAYS": "30"}
     aws.invoke("converge", {})
     aws.advance(days=2)
-    log, counts = [], [*DAYS.values()]
+    log, counts, standing = [], [*DAYS.values()], set()
     for happening in chance.sample([*DAYS], counts=counts, k=sum(counts)):
         day = Day(aws, clusters, chance)
         day.wait_until(5, 50)
@@ -197,7 +238,13 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
         log.append(f"{aws.now:%F} {happening} {day.cluster.name} {day.member}")
         day.wait_until(8, 0)
         assert day.found() == day.expected, "\n".join([*log, day.audit["text"]])
+        day.disturb()
+        standing = day.check_alerts(standing)
         day.follow_advice()
+        aws.reads_lag_seconds = 0
         delete_old_snapshots(aws)
+    day = Day(aws, clusters, chance)
+    aws.advance(days=5)
+    assert day.found() == [] and day.check_alerts(standing) == set()
     drilled = [cluster["last_drill"] for cluster in day.audit["clusters"]]
     assert all(drill["at"] > f"{aws.now - timedelta(days=32):%F}" for drill in drilled), drilled

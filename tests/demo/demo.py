@@ -9,7 +9,6 @@ import os
 import re
 import sys
 
-from harness.aws import SCHEDULED_EVENT
 from harness.command import without_control_codes
 from harness.history import step
 from scene import CLUSTER, COLUMNS, DAY, STORE, Scene, wrapped
@@ -52,9 +51,11 @@ def show_functions(aws: Scene) -> None:
 
     aws.pass_time(DAY)
     aws.alerts()
-    tell("2. A day later, all etcd volumes are deleted. The function audit alerts:")
+    tell("2. All etcd volumes are deleted. Within 30 minutes, the function audit alerts:")
     aws.kops.lose_volumes()
-    aws.invoke("audit", SCHEDULED_EVENT)
+    for _ in range(2):
+        aws.advance(minutes=15)
+        aws.invoke("audit", {"alert": "changes"})
     show(wrapped(aws.alerts()))
 
     event = {"cluster": CLUSTER}

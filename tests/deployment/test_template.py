@@ -17,11 +17,14 @@ import pytest
 from botocore.exceptions import ClientError
 
 from harness.aws import SCHEDULED_EVENT
+from harness.emulated_aws.permissions import read_policies
 from harness.fleet import kops_fleets
 from harness.invariants import UNUSED, event_to_apply, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.programs import require
 from harness.shell import blocks, run_with_real_cli
+from harness.stack import metric
+from harness.template import policies
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
 TRUST_IN_EC2 = json.dumps(
@@ -328,26 +331,34 @@ def test_an_existing_role_may_have_a_path(aws, functions):
     assert converge.invoke({"action": "apply"})["role_arn"].endswith(":role/service-role/dlm-lifecycle-role")
 
 
-def test_an_alarm_tells_the_topic_when_critical_findings_begin_and_end(aws, release):
+def test_the_other_tests_use_the_policies_of_a_real_stack(aws, functions):
+    [key] = aws.boto("kms").list_keys()["Keys"]
+    for name, function in functions.items():
+        read = read_policies(policies(name, function.settings, key["KeyArn"])).statements
+        deployed = function.permissions.statements
+        assert sorted(read, key=str) == sorted(deployed, key=str)
+
+
+def test_the_audit_can_only_write_its_own_record(functions):
+    audit = functions["audit"]
+    with pytest.raises(ClientError, match="AccessDenied"):
+        audit.boto("dynamodb").put_item(TableName=audit.settings["RESTORES_TABLE"], Item={"cluster": {"S": "k8s"}})
+
+
+def test_an_alarm_tells_the_topic_of_each_new_critical_finding(aws, release):
     """PagerDuty only understands alarms."""
     template = json.loads((release / "template.json").read_text())
     alarm = template["Resources"]["FindingsCritical"]["Properties"]
-    assert alarm["AlarmActions"] == alarm["OKActions"] == [template["Outputs"]["AlertTopic"]["Value"]]
-    assert (alarm["ComparisonOperator"], alarm["TreatMissingData"]) == ("GreaterThanThreshold", "ignore")
+    assert alarm["AlarmActions"] == [template["Outputs"]["AlertTopic"]["Value"]] and "OKActions" not in alarm
+    assert (alarm["ComparisonOperator"], alarm["TreatMissingData"]) == ("GreaterThanThreshold", "notBreaching")
 
     aws.cluster(control_plane_nodes=1)
     description = alarm["AlarmDescription"]["Fn::Sub"].replace("${AWS::Region}", aws.region)
     assert "CRITICAL  policy_missing" in run_commands(aws, description, "etcd-backup ")
-    aws.invoke("converge", {})
-    aws.invoke("audit", {})
-    values = [
-        logged[alarm["MetricName"]]
-        for logged in map(json.loads, re.findall('^{.*"_aws".*', aws.logs("audit"), re.MULTILINE))
-        for metrics in logged["_aws"]["CloudWatchMetrics"]
-        if (metrics["Namespace"], metrics["Dimensions"]) == (alarm["Namespace"], [alarm.get("Dimensions", [])])
-        and {"Name": alarm["MetricName"]} in metrics["Metrics"]
-    ]
-    assert [value > alarm["Threshold"] for value in values] == [True, False]
+    for _ in range(2):
+        aws.invoke("audit", SCHEDULED_EVENT)
+    assert alarm["Namespace"] == "EtcdBackup" and "Dimensions" not in alarm
+    assert [value > alarm["Threshold"] for value in metric(aws, alarm["MetricName"])] == [False, True, False]
 
 
 def test_alerts_may_go_to_a_topic_with_a_customer_managed_key(cloudformation):

@@ -65,6 +65,19 @@ class Cluster:
         """The ids of the running control-plane nodes, oldest first."""
         return [instance.id for instance in running_nodes(self._aws, self.name)]
 
+    @property
+    def groups(self) -> list[str]:
+        """The names of its autoscaling groups."""
+        return [name for name in self._aws.autoscaling.autoscaling_groups if name.endswith(f".{self.name}")]
+
+    def scale_groups(self, size: int) -> None:
+        """Stops the control plane with 0, or starts it again with 1."""
+        nodes = self.control_plane_nodes
+        for name in self.groups:
+            self._aws.autoscaling.autoscaling_groups[name].desired_capacity = size
+        if size == 0:
+            self._aws.boto("ec2").terminate_instances(InstanceIds=nodes)
+
     def findable(self) -> dict[str, list[str]]:
         """All volumes that control-plane nodes find now, by member."""
         found = self._aws.findable()
@@ -254,7 +267,7 @@ class Cluster:
         """`kops delete cluster --yes`. Only the snapshots are left, and the versions that the bucket keeps."""
         aws, nodes = self._aws, self.control_plane_nodes
         self.lose_volumes()
-        for name in [name for name in aws.autoscaling.autoscaling_groups if name.endswith(f".{self.name}")]:
+        for name in self.groups:
             del aws.autoscaling.autoscaling_groups[name]
             aws.boto("ec2").delete_launch_template(LaunchTemplateName=name)
         aws.boto("ec2").terminate_instances(InstanceIds=nodes)

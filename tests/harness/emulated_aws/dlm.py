@@ -266,6 +266,9 @@ def _plan_run(aws: "EmulatedAws", policy: Policy, after: datetime) -> None:
     """Plans the first run after a time. Schedules that have a run at the same time share it."""
     schedules = [schedule for schedule in policy.details["Schedules"] if "Interval" in schedule["CreateRule"]]
     times = [_next_time(schedule["CreateRule"], after) for schedule in schedules]
+    if aws.dlm_awaits_start_time:
+        starts = [_next_time(schedule["CreateRule"] | {"Interval": 24}, policy.modified) for schedule in schedules]
+        times = list(map(max, times, starts))
     if not times:
         return
     scheduled, modified = min(times), policy.modified

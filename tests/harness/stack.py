@@ -1,0 +1,84 @@
+"""Lets time pass with the schedules of the template, and with kops's backups."""
+
+import json
+import re
+from datetime import datetime, timedelta
+from typing import Any
+
+from harness import template
+from harness.aws import SCHEDULED_EVENT, Aws
+from harness.fleet import Cluster
+from harness.invariants import assert_audit_is_consistent
+
+STORE = "s3://my-kops-state"
+# To save time, the schedule of restore also runs only this often.
+STEP_MINUTES = 15
+
+
+class Stack:
+    """A stack that has just been deployed."""
+
+    def __init__(self, aws: Aws, **settings: str) -> None:
+        self.aws = aws
+        aws.settings |= {"STATE_STORE": STORE, **settings}
+        aws.invoke("converge", SCHEDULED_EVENT)
+        # kops makes backups of these while most of their volumes are attached.
+        self.working: list[Cluster] = []
+        self.audits: list[dict[str, Any]] = []
+
+    def add_cluster(self, name: str = "k8s.mycompany.tld", control_plane_nodes: int = 1) -> Cluster:
+        cluster = self.aws.cluster(name, control_plane_nodes=control_plane_nodes)
+        cluster.write_control_files(STORE.removeprefix("s3://"))
+        # The audit warns of the version that the file has by default.
+        spec = json.dumps({"memberCount": control_plane_nodes, "etcdVersion": "3.5.21"})
+        self.aws.boto("s3").put_object(
+            **cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-spec"), Body=spec
+        )
+        self.working.append(cluster)
+        return cluster
+
+    def run(self, **duration: float) -> list[str]:
+        """Returns the subjects of the messages that were sent meanwhile, without the Region and the account."""
+        aws, step = self.aws, timedelta(minutes=STEP_MINUTES)
+        earlier = len(aws.messages)
+        for _ in range(timedelta(**duration) // step):
+            aws.advance(seconds=((datetime.min - aws.now) % step).total_seconds())
+            minute = aws.now.hour * 60 + aws.now.minute
+            for cluster in self.working:
+                if sum(member.startswith("main/") for member in cluster.attached()) * 2 > len(cluster.groups):
+                    cluster.back_up_by_kops(STORE)
+            for function in ("converge", "restore", "audit"):
+                for expression, event in template.schedules(function):
+                    if _is_due(expression, minute):
+                        self._invoke(function, event or SCHEDULED_EVENT)
+        return [message["subject"].partition(f" in {aws.region}")[0] for message in aws.messages[earlier:]]
+
+    def _invoke(self, function: str, event: Any) -> None:
+        response = self.aws.invoke(function, event)
+        if function == "audit":
+            assert_audit_is_consistent(response)
+            self.audits.append(response)
+
+    @property
+    def text(self) -> str:
+        """That of the latest audit."""
+        return self.audits[-1]["text"]
+
+
+def metric(aws: Aws, name: str, **dimensions: str) -> list[float]:
+    """The values that the latest process of the audit has written to a metric."""
+    return [
+        logged[name]
+        for logged in map(json.loads, re.findall('^{.*"_aws".*', aws.logs("audit"), re.MULTILINE))
+        for metrics in logged["_aws"]["CloudWatchMetrics"]
+        if (metrics["Namespace"], metrics["Dimensions"]) == ("EtcdBackup", [[*dimensions]])
+        and {"Name": name} in metrics["Metrics"]
+        and dimensions.items() <= logged.items()
+    ]
+
+
+def _is_due(expression: str, minute_of_day: int) -> bool:
+    if rate := re.fullmatch(r"rate\((\d+) (minute|hour)s?\)", expression):
+        return minute_of_day % (int(rate[1]) * (60 if rate[2] == "hour" else 1)) == 0
+    minute, hour = re.fullmatch(r"cron\((\d+) (\d+) \* \* \? \*\)", expression).groups()
+    return minute_of_day == int(hour) * 60 + int(minute)
