@@ -39,6 +39,7 @@ async fn main() {
     let source = Cli::command().get_matches().value_source("state");
     cli.options.is_state_named = source == Some(ValueSource::CommandLine);
     cli.options.is_state_needed = cli.command.needs_state_store();
+    cli.options.has_file = cli.command.has_file();
     cli.options.state.take_if(|url| url.is_empty());
     if cli.options.verbose {
         log::to_stderr();

@@ -30,6 +30,7 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
+#[cfg_attr(test, derive(strum::EnumCount))]
 pub enum Kind {
     /// etcd-manager may empty an etcd cluster, or new control-plane nodes can't boot, because of kops's state store.
     StateStoreUnsafe,
@@ -37,6 +38,8 @@ pub enum Kind {
     VolumeMissing,
     /// The cluster can't be restored. As a warning, that is in doubt.
     NotRestorable,
+    /// kops makes no backups any more, so etcd is probably down.
+    BackupsStopped,
     /// A member has no snapshot since the due run.
     SnapshotMissing,
     /// Two volumes have the tags of the same member.
@@ -61,6 +64,20 @@ pub enum Kind {
     SnapshotTagWrong,
     /// Control-plane nodes or kops would not find a volume by its tags.
     VolumeTagWrong,
+    /// The stack's Region has no cluster, so the stack protects nothing.
+    ClusterMissing,
+}
+
+impl Kind {
+    /// A few words for the subject of an alert. Some names only fit one severity.
+    pub fn title(self, severity: Severity) -> String {
+        match (self, severity) {
+            (Self::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
+            (Self::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
+            (Self::EtcdWarning, Severity::Critical) => "etcd is down".to_owned(),
+            _ => <&str>::from(self).replace('_', " "),
+        }
+    }
 }
 
 /// Something that is wrong.
@@ -106,6 +123,7 @@ impl Finding {
             volume_id: None,
             message: message.into(),
             next_step: next_step.into(),
+
             cause: None,
             is_obstacle: false,
         }
@@ -114,15 +132,6 @@ impl Finding {
     /// See [`Severity::Warning`].
     pub fn warning(kind: Kind, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
         Self { severity: Severity::Warning, ..Self::critical(kind, message, next_step) }
-    }
-
-    /// A few words for the subject of an alert. The names of some kinds are too alarming for a warning.
-    pub fn title(&self) -> String {
-        match (self.kind, self.severity) {
-            (Kind::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
-            (Kind::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
-            (kind, _) => <&str>::from(kind).replace('_', " "),
-        }
     }
 
     /// Findings of one kind become one if they have the same cause. A cause names its cluster, unless several share it.
@@ -172,6 +181,26 @@ impl Finding {
             Some((cluster, key)) => self.of_cluster(&cluster).of_member(&key),
             None => self,
         }
+    }
+}
+
+/// What identifies a finding from one audit to the next. Its text doesn't, because that has times.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FindingKey {
+    pub cluster: Option<ClusterName>,
+    pub kind: Kind,
+    pub severity: Severity,
+}
+
+impl FindingKey {
+    /// The key of a finding that wasn't joined with others.
+    pub fn of(finding: &Finding) -> Self {
+        Self { cluster: finding.cluster.clone(), kind: finding.kind, severity: finding.severity }
+    }
+
+    pub fn with_other_severity(&self) -> Self {
+        let severity = if self.severity == Severity::Critical { Severity::Warning } else { Severity::Critical };
+        Self { severity, ..self.clone() }
     }
 }
 

@@ -91,7 +91,7 @@ impl Audit {
     pub(crate) fn new(context: &Context, results: &Results) -> Self {
         let doubts = unchecked::doubts(context, results);
         let has_doubts = !doubts.is_empty();
-        let summary = |(name, cluster)| ClusterSummary::new(cluster, results.verdicts[name], context.now);
+        let summary = |(name, cluster)| ClusterSummary::new(context, cluster, results.verdicts[name]);
         Self {
             audited_at: context.now,
             worst: match results.findings.first().map(|one| one.severity) {

@@ -9,7 +9,7 @@ use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
 use crate::context::Context;
-use crate::finding::Finding;
+use crate::finding::{Finding, FindingKey};
 use crate::response::{Audit, Paragraph};
 use crate::summary::{COLUMNS, ClusterSummary};
 
@@ -24,20 +24,45 @@ const NAME_WIDTH_MAX: usize = 17;
 pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
     let first_line = format!("{} ({}, account {account})", headline(&audit, context), context.shell.region);
     let before = paragraphs([first_line, table(&audit)]);
-    let all = chain!(before, findings(&audit), paragraphs([unchecked(&audit), orphans(&audit, context)])).collect_vec();
+    let after = paragraphs([unchecked(&audit), orphans(&audit, context)]);
+    let all = chain!(before, findings(&audit.findings), after).collect_vec();
     let text = all.iter().join("\n\n");
     Audit { text, paragraphs: if audit.findings.is_empty() { Vec::new() } else { all }, ..audit }
 }
 
 /// An e-mail is read in a proportional font, so it has the findings first, and no table.
-pub fn alert(audit: &Audit, invocation: &Invocation) -> Alert {
-    let worst = worst(audit);
-    let place = named(worst.iter().flat_map(|finding| finding.all_clusters())).map(|place| format!(" for {place}"));
-    let subject = format!("{}: {}{}", audit.worst.as_str().to_uppercase(), title(&worst), place.unwrap_or_default());
+///
+/// `told` are the findings to send, the worst first.
+pub fn alert(audit: &Audit, told: &[Finding], resolved: &BTreeSet<FindingKey>, invocation: &Invocation) -> Alert {
+    let resolved = resolved.iter().rev().unique_by(|key| (&key.cluster, key.kind)).sorted().collect_vec();
+    let (word, title, place) = match told.first() {
+        Some(first) => (
+            <&str>::from(first.severity),
+            title(worst(told).map(|one| one.kind.title(one.severity))),
+            named(worst(told).flat_map(Finding::all_clusters)),
+        ),
+        None => (
+            "resolved",
+            title(resolved.iter().map(|key| key.kind.title(key.severity))),
+            named(resolved.iter().flat_map(|key| &key.cluster)),
+        ),
+    };
+    let place = place.map(|place| format!(" for {place}")).unwrap_or_default();
+    let subject = format!("{}: {title}{place}", word.to_uppercase());
+    let resolved = resolved.iter().map(|key| {
+        let place = key.cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
+        format!("The finding {}{place} is resolved.", <&str>::from(key.kind))
+    });
+    let resolved = limited(resolved, FINDINGS_MAX, "finding").join("\n");
+    let others = if told.len() < audit.findings.len() {
+        format!("There are other findings. To see all:\n{}", invocation.shell.audit(None))
+    } else {
+        String::new()
+    };
     let line = |cluster: &ClusterSummary| format!("{}: {}", cluster.cluster, cluster.line(audit.audited_at));
     let clusters = limited(worst_first(audit).map(line), CLUSTERS_MAX, "cluster").join("\n");
     let audited = format!("{}.", invocation.subject(&format!("Audited at {}", utc(audit.audited_at))));
-    let text = findings(audit).chain(paragraphs([clusters, unchecked(audit), audited])).join("\n\n");
+    let text = findings(told).chain(paragraphs([resolved, others, clusters, unchecked(audit), audited])).join("\n\n");
     Alert { subject: invocation.subject(&subject), text, next_steps: Vec::new() }
 }
 
@@ -51,7 +76,11 @@ fn headline(audit: &Audit, context: &Context) -> String {
     if refused > 0 {
         format!("CRITICAL: {refused} of {} can't be restored", count(all, "cluster"))
     } else if !audit.findings.is_empty() {
-        format!("{}: {}", audit.worst.as_str().to_uppercase(), title(&worst(audit)))
+        format!(
+            "{}: {}",
+            audit.worst.as_str().to_uppercase(),
+            title(worst(&audit.findings).map(|one| one.kind.title(one.severity)))
+        )
     } else if let Some(down) = audit.clusters.iter().find(|cluster| cluster.down.is_some()) {
         format!("No findings, but {} is down", down.cluster)
     } else if audit.has_doubts {
@@ -66,12 +95,14 @@ fn headline(audit: &Audit, context: &Context) -> String {
 }
 
 /// The findings with the worst severity.
-fn worst(audit: &Audit) -> Vec<&Finding> {
-    audit.findings.iter().max_set_by_key(|finding| finding.severity)
+fn worst(findings: &[Finding]) -> impl ExactSizeIterator<Item = &Finding> {
+    findings.iter().max_set_by_key(|finding| finding.severity).into_iter()
 }
 
-fn title(findings: &[&Finding]) -> String {
-    findings.iter().map(|one| one.title()).all_equal_value().unwrap_or_else(|_| count(findings.len(), "finding"))
+/// The title that all findings have, or else their number.
+fn title(mut titles: impl ExactSizeIterator<Item = String>) -> String {
+    let number = titles.len();
+    titles.all_equal_value().unwrap_or_else(|_| count(number, "finding"))
 }
 
 /// The name of the only cluster, or their number.
@@ -103,8 +134,8 @@ fn table(audit: &Audit) -> String {
     };
     let has_own_lines = longest > NAME_WIDTH_MAX;
     let width = if has_own_lines { HEADING.len() } else { longest.max(HEADING.len()) };
-    let line = |name: &str, [restorable, newest, backups, drill, lock]: [String; 5]| {
-        format!("{name:width$}  {restorable:10}  {newest:13}  {backups:7}  {drill:11}  {lock}")
+    let line = |name: &str, [restorable, newest, daily, drill, lock]: [String; 5]| {
+        format!("{name:width$}  {restorable:10}  {newest:13}  {daily:6}  {drill:11}  {lock}")
     };
     let rows = worst_first(audit).map(|cluster| {
         let (name, cells) = (cluster.cluster.as_str(), cluster.row(audit.audited_at));
@@ -121,7 +152,7 @@ fn table(audit: &Audit) -> String {
 }
 
 /// A paragraph for each finding: where it is, what is wrong, the next step, and where to read more.
-fn findings(audit: &Audit) -> impl Iterator<Item = Paragraph> {
+fn findings(all: &[Finding]) -> impl Iterator<Item = Paragraph> {
     let paragraph = |finding: &Finding| {
         let kind: &str = finding.kind.into();
         let severity = <&str>::from(finding.severity).to_uppercase();
@@ -129,7 +160,7 @@ fn findings(audit: &Audit) -> impl Iterator<Item = Paragraph> {
         let text = finding.message.clone().then(finding.next_step.clone()).topic(kind);
         Paragraph::Finding { severity: finding.severity, heading, text }
     };
-    limited(audit.findings.iter().map(paragraph), FINDINGS_MAX, "finding")
+    limited(all.iter().map(paragraph), FINDINGS_MAX, "finding")
 }
 
 fn unchecked(audit: &Audit) -> String {

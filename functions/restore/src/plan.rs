@@ -13,7 +13,7 @@ mod zones;
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
-use etcd_backup_backups::select::{Choice, choose, rollback};
+use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::error::ErrorKind;
@@ -147,7 +147,10 @@ async fn read_source(
         let warnings = copy::warnings(&copies, &catalog.backups);
         return Ok((DataSource::Copies(copies), warnings, None));
     }
-    let Choice { opened, warnings } = choose(catalog, &event.selector()).await?;
+    let Choice { opened, warnings } = match &event.file {
+        Some(path) => from_file(catalog, path).await?,
+        None => choose(catalog, &event.selector()).await?,
+    };
     catalog.check_room(&opened).await?;
     let data = Data {
         metadata: opened.metadata.clone(),
@@ -180,7 +183,7 @@ async fn etcd_version(aws: &Aws, catalog: &mut Catalog<'_>) -> Result<String, Pr
             return Ok(version);
         }
     }
-    Err(Problem::EtcdVersionUnknown)
+    Err(catalog.state_store.failure.clone().map_or(Problem::EtcdVersionUnknown, Problem::Aws))
 }
 
 /// The ARNs of the KMS keys that the event and the spec name, because EBS accepts nothing else.

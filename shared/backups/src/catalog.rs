@@ -93,8 +93,8 @@ impl<'a> Catalog<'a> {
         }
         if snapshots.is_empty() && backups.all.is_empty() && volumes.is_empty() {
             let with_control_plane = control_plane::clusters(aws).await.unwrap_or_default();
-            if !with_control_plane.contains(cluster) {
-                return Err(BackupError::not_found(&state_store, with_control_plane.into_iter().collect()));
+            if !with_control_plane.contains_key(cluster) {
+                return Err(BackupError::not_found(&state_store, with_control_plane.into_keys().collect()));
             }
         }
         Ok(Self {
@@ -186,6 +186,16 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Data(error @ ReadError::DiskFull)) => Err(self.disk_error(error)),
             _ => Ok(None),
         }
+    }
+
+    /// Opens a file on this computer. It doesn't become one of the cluster's backups.
+    pub async fn open_file(&self, path: &str) -> Result<OpenBackup, BackupError> {
+        let own = path.to_owned();
+        run_blocking(move || open::local_file(&own)).await.map_err(|error| match error {
+            ReadError::DiskFull => self.too_small(None),
+            ReadError::Unreadable(reason) => BackupError::FileUnreadable { path: path.into(), reason },
+            error => BackupError::FileDamaged { path: path.into(), reason: error.to_string() },
+        })
     }
 
     /// The snapshots whose write-ahead logs (WAL) may have this time, the earliest first.

@@ -35,6 +35,14 @@ pub enum BackupError {
     SnapshotArchived(SnapshotId),
     SnapshotUntagged(SnapshotId),
     SnapshotOfOtherCluster(SnapshotId),
+    FileUnreadable {
+        path: String,
+        reason: String,
+    },
+    FileDamaged {
+        path: String,
+        reason: String,
+    },
     DiskTooSmall(Box<SmallDisk>),
     DiskFailed(String),
 }
@@ -78,7 +86,8 @@ impl BackupError {
             }
             UnknownRestore(_) => ErrorKind::RestoreNotFound,
             DiskTooSmall(_) => ErrorKind::DiskTooSmall,
-            DiskFailed(_) => ErrorKind::FileError,
+            FileDamaged { .. } => ErrorKind::BackupDamaged,
+            FileUnreadable { .. } | DiskFailed(_) => ErrorKind::FileError,
         }
     }
 
@@ -134,6 +143,9 @@ impl BackupError {
                  backups:"
             )
             .command(shell.etcd_backup("list", cluster)),
+            Self::FileUnreadable { path, reason } | Self::FileDamaged { path, reason } => {
+                advice!("{} can't be restored: {}", sanitize(path), sanitize(reason))
+            }
             Self::DiskTooSmall(disk) => disk.text(request),
             Self::DiskFailed(reason) => advice!("A temporary file can't be written or read: {}", sanitize(reason)),
         }

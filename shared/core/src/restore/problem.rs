@@ -29,6 +29,10 @@ pub enum Problem {
     Deleted(Box<Deletion>),
     TooFewCopies(Vec<MemberKey>),
     EtcdVersionUnknown,
+    NewerEtcd {
+        of_file: String,
+        of_cluster: String,
+    },
     // The members
     MembersUnknown,
     PlanTooLarge,
@@ -54,6 +58,7 @@ pub enum Problem {
         is_paused: bool,
     },
     NothingToBackUp,
+    NothingToLock(Unusable),
     // During a restore
     BackupChanged(Unusable),
     DataRefused(String),
@@ -74,6 +79,8 @@ pub enum Outdated {
     OtherVolumes,
     #[strum(to_string = "has a backup that no longer exists, can't be read, or has other data by now")]
     OtherData,
+    #[strum(to_string = "is for a file that has changed since")]
+    FileChanged,
 }
 
 impl From<AwsError> for Problem {
@@ -137,7 +144,8 @@ impl Problem {
             Records(error) => error.kind,
             Backup(error) => error.kind(),
             StateStore(_) => ErrorKind::StateStoreUnsafe,
-            TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown => ErrorKind::NoBackup,
+            TooFewCopies(_) | EtcdVersionUnknown | MembersUnknown | NothingToLock(_) => ErrorKind::NoBackup,
+            NewerEtcd { .. } => ErrorKind::BackupDamaged,
             UnknownMember(..) | NoNodeInZone { .. } | NothingToBackUp => ErrorKind::InvalidEvent,
             Deleted(deletion) if deletion.other_region().is_some() => ErrorKind::ClusterNotFound,
             Deleted(deletion) if matches!(deletion.files, Files::Lost(_)) => ErrorKind::StateStoreUnsafe,
@@ -180,14 +188,19 @@ impl Problem {
             Self::TooFewCopies(keys) => advice!(
                 "There is no snapshot of {}{}, so etcd can't start from copies. To see the backups:",
                 list(keys),
-                if event.at.is_some() { " from before that time" } else { "" }
-            )
-            .command(shell.etcd_backup("list", cluster)),
+                if event.at.is_some() { " from before that time" } else { "" },
+                shell.etcd_backup("list", cluster)
+            ),
+            Self::NothingToLock(snapshots) => advice!("The latest daily run has left no good snapshot:\n{snapshots}"),
             Self::EtcdVersionUnknown => {
                 "It is unknown which version of etcd the control-plane nodes run. Name kops's state store with \
                  --state, or in the stack's parameter StateStore, and try again."
                     .into()
             }
+            Self::NewerEtcd { of_file, of_cluster } => advice!(
+                "The file is from etcd {of_file}, but {cluster} runs etcd {of_cluster}. Upgrade the cluster to etcd \
+                 {of_file} with kops, and try again."
+            ),
             Self::MembersUnknown => {
                 advice!("It is unknown which etcd members {cluster} has. Create blank volumes, and try again:")
                     .command(ShellCommand::kops_update(cluster))
