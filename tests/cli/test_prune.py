@@ -76,10 +76,10 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     permissions = aws.allow("etcd-backup", [POLICY])
 
     aws.advance(days=13)
-    assert prune(aws, "--yes")["delete"] == []
+    assert {item["reason"] for item in prune(aws, "--dry-run")["delete"]} == {"orphaned"}
     aws.advance(days=2)
     before = resources(aws)
-    assert prune(aws, "--older-than", "16d", "--yes")["delete"] == []
+    assert prune(aws, "--older-than", "19d", "--yes")["delete"] == []
     planned = prune(aws, "--dry-run")
     assert {item["id"] for item in planned["delete"]} == left and "The rollback ends" in planned["text"]
     assert {"id": locked, "reason": "locked"} in planned["keep"]
@@ -92,6 +92,32 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     deletions = calls_of(aws, "DeleteSnapshot") + calls_of(aws, "DeleteVolume")
     assert all(call.access_key_id.startswith("AKIAETCDBACK") for call in deletions), "no function deletes"
     assert_runs_on(aws, cluster, volumes_of(restored))
+
+
+@pytest.mark.parametrize("gone", ["schedule", "policy"])
+def test_it_deletes_the_orphans_that_the_audit_counts(aws, cluster, gone):
+    if gone == "schedule":
+        aws.invoke("converge", {"action": "apply"}, settings={"HOURLY_RETAIN_COUNT": "3"})
+        aws.advance(hours=5)
+    else:
+        aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
+    aws.invoke("converge", {"action": "apply"})
+    assert "prune" not in aws.invoke("audit", {})["text"] and prune(aws, "--yes")["delete"] == []
+    aws.advance(days=15)
+    ask(aws, cluster, "check")
+    audit = aws.invoke("audit", {})
+    assert "etcd-backup prune" in audit["text"]
+    assert len(prune(aws, "--yes")["deleted"]) == audit["orphaned_snapshots"]["count"] == 9
+    assert aws.invoke("audit", {})["orphaned_snapshots"]["count"] == 0
+
+
+def test_it_only_lists_the_snapshots_of_its_cluster(aws, cluster):
+    own = len(aws.ec2.snapshots)
+    aws.cluster("other.mycompany.tld")
+    cluster.back_up_by_velero(snapshots=60, volumes=1)
+    aws.advance(days=1)
+    prune(aws)
+    assert max(call.listed for call in calls_of(aws, "DescribeSnapshots")) == own
 
 
 def test_it_asks_for_the_name_and_stops_if_anything_changes_meanwhile(aws, cluster):
@@ -184,6 +210,7 @@ def test_the_last_backups_of_a_deleted_cluster_need_the_option(aws, cluster):
     permissions = aws.allow("etcd-backup", [POLICY])
     planned = invoke_offered(aws, refusal(aws)[1])
     assert "these are its last backups" in planned["text"] and len(aws.ec2.snapshots) == 9
+    assert "--yes" not in planned["text"]
     assert len(prune(aws, "--deleted", "--yes")["deleted"]) == 9
     assert not aws.ec2.snapshots and not permissions.denied
 

@@ -1,4 +1,4 @@
-"""Runs `prune --yes` at random times among losses, emptied clusters, restores and rolling updates.
+"""Runs `prune --yes` at random times among losses, emptied clusters, restores, rolling updates and new schedules.
 
 SCENARIOS=50 .venv/bin/python -m pytest -n 2 tests/cli/test_random_pruning.py
 """
@@ -7,6 +7,7 @@ import json
 import os
 import random
 import re
+from datetime import timedelta
 
 import pytest
 
@@ -19,7 +20,7 @@ ACTIONS = 10
 
 
 class Life:
-    """A cluster with daily snapshots. No lock protects any of them."""
+    """A cluster with random schedules. No lock protects any snapshot."""
 
     def __init__(self, aws, seed):
         self.aws, self.random = aws, random.Random(seed)
@@ -27,6 +28,8 @@ class Life:
         self.cluster = aws.cluster(control_plane_nodes=len(self.names), etcd_clusters=("main",))
         aws.settings |= {"HOURLY_RETAIN_COUNT": "0", "RETAIN_COUNT": "4"}
         aws.invoke("converge", {})
+        [self.policy] = aws.policies.values()
+        self.change_schedules()
         aws.advance(days=2)
         # The snapshots of the last run before a loss. One of them must stay until a restore has undone the loss.
         self.last_good = set()
@@ -41,6 +44,24 @@ class Life:
             snapshots = self.aws.ec2.snapshots.values()
             newest = {one.volume_id: one.id for one in snapshots if one.volume_id in volumes}
             self.last_good = {*newest.values()}
+
+    def change_schedules(self):
+        """Only in the policy, so the settings say something else. A second schedule comes and goes."""
+        daily = self.policy.details["Schedules"][0] | {"RetainRule": {"Count": self.random.choice([2, 4, 16, 30])}}
+        hours, count = self.random.choice([(8, 3), (12, 10), (24, 365)])
+        second = daily | {"Name": f"Every {hours} hours", "RetainRule": {"Count": count}}
+        second["CreateRule"] = {"Interval": hours, "IntervalUnit": "HOURS", "Times": ["03:00"]}
+        details = self.policy.details | {"Schedules": self.random.choice([[daily], [daily, second], [daily, second]])}
+        self.aws.boto("dlm").update_lifecycle_policy(PolicyId=self.policy.id, PolicyDetails=details)
+
+    def kept_by_schedules(self, in_use):
+        """The snapshots that DLM has to delete itself, or that it would keep if their volume were still in use."""
+        for schedule in self.policy.details["Schedules"]:
+            retention = timedelta(hours=schedule["CreateRule"]["Interval"] * schedule["RetainRule"]["Count"])
+            for one in self.aws.ec2.snapshots.values():
+                is_kept = one.volume_id in in_use or self.aws.now - one.start_time <= retention
+                if is_kept and self.aws.ec2.tags[one.id].get("aws:dlm:lifecycle-schedule-name") == schedule["Name"]:
+                    yield one.id
 
     def wait(self):
         self.aws.advance(days=self.random.choice([1, 2, 9]))
@@ -90,9 +111,9 @@ class Life:
     def prune(self):
         aws, chosen, before = self.aws, self.chosen(), resources(self.aws)
         in_use = {id for id, volume in aws.ec2.volumes.items() if volume.attachment}
-        needed = in_use | {one.id for one in aws.ec2.snapshots.values() if one.volume_id in in_use}
-        age = self.random.choice(["0s", "0s", "1d", "3d"])
-        done = aws.command("prune", self.cluster.name, "--yes", "--older-than", age, "-o", "json")
+        needed = {*in_use, *self.kept_by_schedules(in_use)}
+        age = self.random.choice([[], ["--older-than=0s"], ["--older-than=0s"], ["--older-than=3d"]])
+        done = aws.command("prune", self.cluster.name, "--yes", *age, "-o", "json")
         answer = json.loads(done.stdout)
         print(age, answer.get("text") or answer["errorMessage"])
         gone = before.keys() - resources(aws).keys()
@@ -109,13 +130,13 @@ class Life:
 def test_prune_never_deletes_a_backup_that_is_needed(aws, seed):
     life = Life(aws, seed)
     actions = [life.wait, life.wait, life.roll, life.lose_member, life.lose_cluster, life.empty_etcd]
-    for action in life.random.choices([*actions, life.restore, life.restore], k=ACTIONS):
+    for action in life.random.choices([*actions, life.change_schedules, life.restore, life.restore], k=ACTIONS):
         print(aws.now, action.__name__)
         action()
         if life.random.random() < 0.6:
             life.prune()
     # A prune that always refuses would pass so far.
     life.restore()
-    aws.advance(days=9)
+    aws.advance(days=15)
     life.prune()
     assert life.deleted

@@ -12,7 +12,7 @@ use clap::Args;
 use etcd_backup_aws::{dlm, ec2, locks};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::backup::{Backup, BackupError, Selector};
-use etcd_backup_core::cluster::tags::{DLM_POLICY, WRITTEN_FOR, cluster_of};
+use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
 use etcd_backup_core::format::{count, more, short_list, utc};
@@ -35,9 +35,9 @@ use crate::ui::table;
 pub struct Arguments {
     #[command(flatten)]
     of: ClusterArgs,
-    /// Only delete what was left longer ago than this, for example 30d or 12h
-    #[arg(long, value_name = "AGE", default_value = "14d", value_parser = age)]
-    older_than: Age,
+    /// Keep all that is newer than this, for example 30d or 12h. By default, leftovers of restores stay for 14d
+    #[arg(long, value_name = "AGE", value_parser = age)]
+    older_than: Option<Age>,
     /// The cluster was deleted, so also delete its last backups
     #[arg(long)]
     deleted: bool,
@@ -68,7 +68,8 @@ impl Arguments {
     /// The same command, without `--dry-run` and `--yes`.
     fn command(&self, is_deleted: bool, shell: &Shell) -> ShellCommand {
         let prune = ShellCommand::new("etcd-backup prune").arg(&self.of.cluster);
-        shell.with_place(prune.option("--older-than", &self.older_than.text).flag("--deleted", is_deleted))
+        let age = self.older_than.as_ref().map(|age| &age.text);
+        shell.with_place(prune.optional("--older-than", age).flag("--deleted", is_deleted))
     }
 }
 
@@ -84,13 +85,21 @@ struct Plan {
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let (ui, cluster) = (client.ui, &arguments.of.cluster);
     client.if_interrupted.set("Nothing was deleted.");
-    let plan = client.during("Reading the backups", look(&arguments, client)).await?;
+    // Both looks use the same time, so that no retention ends between them.
+    let request = Request {
+        cluster: cluster.clone(),
+        now: Timestamp::now(),
+        before: arguments.older_than.as_ref().map(|age| age.since),
+        is_deleted: arguments.deleted,
+    };
+    let plan = client.during("Reading the backups", look(&request, &arguments, client)).await?;
     let mut text = plan.text(cluster);
     let again = arguments.command(arguments.deleted, &client.local_shell());
     if plan.delete.is_empty() || arguments.dry_run || !arguments.yes && !ui.can_ask() {
         if !plan.delete.is_empty() {
             text += &format!("\n\nNothing has been deleted. To delete them:\n{again}");
-            text += if ui.can_ask() { "" } else { " --yes" };
+            // No printed line deletes the last backups of a cluster without the question.
+            text += if ui.can_ask() || arguments.deleted { "" } else { " --yes" };
         }
         ui.result(&plan.response(cluster, &[], &[], &text), &text);
         return Ok(Exit::Success);
@@ -100,7 +109,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     if !arguments.yes {
         ui.confirm("To delete them", cluster).await?;
     }
-    let fresh = client.during("Looking at the cluster again", look(&arguments, client)).await?;
+    let fresh = client.during("Looking at the cluster again", look(&request, &arguments, client)).await?;
     if (&fresh.delete, &fresh.etcd_volumes) != (&plan.delete, &plan.etcd_volumes) {
         let message = format!("Nothing was deleted, because the cluster has changed meanwhile. Try again:\n{again}");
         return Err(Failure::new(ErrorKind::PlanOutdated, message));
@@ -121,23 +130,16 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
 }
 
 /// Reads the cluster, and as many backups as the decision asks for.
-async fn look(arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failure> {
+async fn look(request: &Request, arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failure> {
     let (aws, cluster) = (&client.aws, &arguments.of.cluster);
-    let request =
-        Request { cluster: cluster.clone(), before: arguments.older_than.since, is_deleted: arguments.deleted };
     let (plan, shell) = (Event::new(Action::Plan, cluster), client.local_shell());
     let failure = |error: BackupError| Failure::from(error.error(&plan.request(&shell)));
 
     let mut catalog = Catalog::new(aws, client.settings().await?, cluster).await.map_err(failure)?;
     let has_unfinished_restore = has_unfinished_restore(cluster, client).await?;
     let policies = dlm::policies(aws).await?;
-    let policy = policies.ours.first().map(|policy| policy.id.as_str());
     // The catalog needn't have the snapshots of root volumes, nor the written ones.
-    let mut snapshots = match policy {
-        Some(id) => ec2::snapshots(aws, ec2::has_tag(DLM_POLICY, id), None).await?,
-        None => Vec::new(),
-    };
-    snapshots.retain(|snapshot| cluster_of(&snapshot.tags).as_ref() == Some(cluster));
+    let mut snapshots = ec2::control_plane_snapshots(aws, cluster).await?;
     snapshots.extend(ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, cluster.as_str()), None).await?);
     let snapshots = snapshots.into_iter().chain(catalog.snapshots.clone()).unique_by(|it| it.id.clone()).collect_vec();
     let mut volumes = ec2::volumes_by_id(aws, &snapshots.iter().map(|snapshot| &snapshot.volume_id).collect()).await?;
@@ -157,12 +159,12 @@ async fn look(arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failur
             has_unfinished_restore,
             chosen: chosen.as_ref().ok().and_then(Option::as_ref),
             backups: &catalog.backups,
-            policy,
+            policies: &policies,
             volumes: &volumes,
             snapshots: &snapshots,
             locks: &locks,
         };
-        match (decide(&request, &facts), &chosen) {
+        match (decide(request, &facts), &chosen) {
             (Decision::Read(backup), _) => drop(catalog.metadata(&backup).await.map_err(failure)?),
             (Decision::Refuse(Refusal::NoGoodBackup), Err(error)) => {
                 let Failure { kind, message } = failure(error.clone());

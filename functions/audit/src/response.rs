@@ -1,10 +1,10 @@
 //! The result of an audit.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
-use etcd_backup_core::cluster::tags::{DLM_POLICY, Tags, cluster_of};
-use etcd_backup_core::cluster::{Snapshot, has_etcd_tag};
+use etcd_backup_core::cluster::tags::{Tags, cluster_of};
 use etcd_backup_core::ids::ClusterName;
+use itertools::Itertools;
 use jiff::Timestamp;
 use serde::Serialize;
 
@@ -35,6 +35,7 @@ pub struct OrphanedSnapshots {
     pub count: usize,
     /// The size of their volumes. The snapshots themselves are smaller.
     pub gib: i64,
+    /// The clusters with one that is old enough for `prune`.
     #[serde(skip)]
     pub clusters: BTreeSet<ClusterName>,
 }
@@ -63,29 +64,23 @@ impl Audit {
 /// They may include snapshots of the control-plane nodes' root volumes, because kops adds the role tag to these, too.
 fn orphaned_snapshots(context: &Context, findings: &[Finding]) -> OrphanedSnapshots {
     let account = context.account;
-    let settings = context.settings;
-    let is_managed = |tags: &Tags| has_etcd_tag(tags) || settings.targets(tags);
-    let managed: HashSet<_> =
-        account.volumes.iter().filter(|one| is_managed(&one.tags)).map(|volume| &volume.id).collect();
-    let schedules = account.policy().map(|policy| policy.details.schedules());
-    let has_lost_schedule = |snapshot: &Snapshot| {
-        account.has_taken(snapshot)
-            && !schedules.into_iter().flatten().any(|schedule| schedule.name() == snapshot.schedule())
-    };
+    let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
     // After a loss, these are the backups.
     let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
     let lost = BTreeSet::from_iter(losses.flat_map(Finding::all_clusters));
     let is_needed = |tags: &Tags| !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster));
-    let orphaned = account.snapshots.iter().filter(|snapshot| {
-        snapshot.tags.contains_key(DLM_POLICY)
-            && (!managed.contains(&snapshot.volume_id) || has_lost_schedule(snapshot))
-            && is_managed(&snapshot.tags)
-            && !snapshot.is_copy()
-            && !is_needed(&snapshot.tags)
+    let orphaned = account
+        .snapshots
+        .iter()
+        .filter(|one| account.dlm_failure.is_none() && !is_needed(&one.tags))
+        .filter_map(|one| Some((one, account.policies.orphan(one, volumes.get(&one.volume_id).copied())?)))
+        .collect_vec();
+    let expired = orphaned.iter().filter(|(one, orphan)| {
+        context.now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
     });
     OrphanedSnapshots {
-        count: orphaned.clone().count(),
-        clusters: orphaned.clone().filter_map(|snapshot| cluster_of(&snapshot.tags)).collect(),
-        gib: orphaned.map(|snapshot| i64::from(snapshot.size_gib)).sum(),
+        count: orphaned.len(),
+        clusters: expired.filter_map(|(one, _)| cluster_of(&one.tags)).collect(),
+        gib: orphaned.iter().map(|(one, _)| i64::from(one.size_gib)).sum(),
     }
 }

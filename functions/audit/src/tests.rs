@@ -96,8 +96,12 @@ fn healthy(members: &str) -> Account {
         (BackupId::Snapshot(snapshot.id.clone()), Verification::Good(metadata))
     });
     let known: BTreeMap<BackupId, Verification> = known.collect();
-    let mut account =
-        Account { policies: Policies { ours: vec![policy], others: vec![] }, snapshots, volumes, ..Account::default() };
+    let mut account = Account {
+        policies: Policies { ours: vec![policy], ..Policies::default() },
+        snapshots,
+        volumes,
+        ..Account::default()
+    };
     records(&mut account).verifications = known;
     records(&mut account).check = Some(Check {
         event: RestoreEvent::new(Action::Plan, &"k8s".into()),

@@ -134,7 +134,7 @@ fn unchecked(audit: &Audit) -> String {
 
 fn orphans(audit: &Audit, context: &Context) -> String {
     let orphans = &audit.orphaned_snapshots;
-    if orphans.count == 0 {
+    if orphans.clusters.is_empty() {
         return String::new();
     }
     let prune = |name: &ClusterName| {

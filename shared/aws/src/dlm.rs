@@ -1,5 +1,7 @@
 //! DLM (Amazon Data Lifecycle Manager): the policy that takes the snapshots.
 
+mod orphan;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_config::retry::RetryConfig;
@@ -17,6 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::orphan::{LEFTOVERS_KEPT, Orphan};
 use crate::Aws;
 use crate::ec2::timestamp;
 use crate::error::{aws_error, incomplete, none_if};
@@ -121,6 +124,8 @@ pub struct Policies {
     pub ours: Vec<Policy>,
     /// All other policies for volumes. They are only read if ours takes no snapshots.
     pub others: Vec<Policy>,
+    /// The ids of all policies in the Region, of whichever type.
+    pub ids: BTreeSet<String>,
 }
 
 /// Reads the policies of the Region that have schedules for volumes. One that is deleted meanwhile is left out.
@@ -130,7 +135,8 @@ pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
         let managed_by = summary.tags().and_then(|tags| tags.get(MANAGED_BY.0));
         is_ours(managed_by) || summary.description() == Some(DLM_POLICY_DESCRIPTION)
     });
-    let mut found = Policies::default();
+    let ids = listed.iter().filter_map(|summary| summary.policy_id.clone()).collect();
+    let mut found = Policies { ids, ..Policies::default() };
     for summary in ours {
         found.ours.extend(policy(aws, summary).await?);
     }

@@ -12,7 +12,7 @@ use aws_sdk_ec2::operation::describe_snapshots::builders::DescribeSnapshotsFluen
 use aws_sdk_ec2::types;
 use aws_sdk_ec2::types::VolumeState::{Deleted, Deleting};
 use aws_smithy_types::DateTime;
-use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, OURS, Tags};
+use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, OURS, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags};
 use etcd_backup_core::cluster::{Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
@@ -70,8 +70,17 @@ pub async fn cluster_volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Vol
 /// Velero copies the cluster's tags to the snapshots of pods' volumes, of which an account can have 200,000. So EC2
 /// must leave those out. This asks for no pages, because EC2 would cut all snapshots into pages before it filters them.
 pub async fn cluster_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Snapshot>, AwsError> {
-    let is_ours = sdk_filter(has_tag_key([format!("{ETCD}*").as_str(), &format!("{OURS}*")]));
-    let list = |filter| read_snapshots(own_snapshots(aws, filter).filters(is_ours.clone()), |_| true);
+    snapshots_with_any_tag(aws, cluster, [&format!("{ETCD}*"), &format!("{OURS}*")]).await
+}
+
+/// The snapshots of a cluster that have a role tag of the control plane. They include those of root volumes.
+pub async fn control_plane_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Snapshot>, AwsError> {
+    snapshots_with_any_tag(aws, cluster, [ROLE_MASTER, ROLE_CONTROL_PLANE]).await
+}
+
+async fn snapshots_with_any_tag(aws: &Aws, cluster: &ClusterName, keys: [&str; 2]) -> Result<Vec<Snapshot>, AwsError> {
+    let has_key = sdk_filter(has_tag_key(keys));
+    let list = |filter| read_snapshots(own_snapshots(aws, filter).filters(has_key.clone()), |_| true);
     of_cluster(cluster, list, |found| &found.id).await
 }
 

@@ -4,23 +4,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_aws::dlm::{LEFTOVERS_KEPT, Policies};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, Source, Verification};
-use etcd_backup_core::cluster::tags::{
-    DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, ROLE_CONTROL_PLANE, ROLE_MASTER, WRITTEN_FOR, cluster_of, owner,
-};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
+
+/// It takes longer than this to delete a cluster and create it again.
+const SAME_CLUSTER_WITHIN: SignedDuration = SignedDuration::from_mins(5);
 
 /// What the person has asked for.
 pub struct Request {
     pub cluster: ClusterName,
-    /// Only what was left before this time is deleted.
-    pub before: Timestamp,
+    pub now: Timestamp,
+    /// The time of `--older-than`. Nothing newer is deleted.
+    pub before: Option<Timestamp>,
     /// Whether the person has said that the cluster was deleted.
     pub is_deleted: bool,
 }
@@ -33,8 +36,7 @@ pub struct Facts<'a> {
     /// The backup that a plan would choose now. `None` if there is no good one, or if it is doubtful.
     pub chosen: Option<&'a Backup>,
     pub backups: &'a Backups,
-    /// The id of our DLM policy.
-    pub policy: Option<&'a str>,
+    pub policies: &'a Policies,
     /// The cluster's volumes, and all others of which it has a snapshot, whatever their tags are now.
     pub volumes: &'a [Volume],
     /// The cluster's snapshots, and those that its restores have written.
@@ -88,7 +90,7 @@ pub enum Resource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    #[strum(to_string = "taken by DLM of volumes that are gone or replaced")]
+    #[strum(to_string = "taken by DLM, but their volume or schedule is gone")]
     Orphaned,
     #[strum(to_string = "replaced by a restore")]
     Replaced,
@@ -99,6 +101,8 @@ pub enum Reason {
 
     #[strum(to_string = "the volume is in use, or no restore has replaced it")]
     InUse,
+    #[strum(to_string = "within the retention of their schedule")]
+    Retained,
     #[strum(to_string = "not as old as --older-than")]
     Recent,
     #[strum(to_string = "locked")]
@@ -107,7 +111,7 @@ pub enum Reason {
     NotOurs,
     #[strum(to_string = "the newest of a root volume, with the cluster's keys")]
     NewestRoot,
-    #[strum(to_string = "the last good backup of an earlier Kubernetes cluster")]
+    #[strum(to_string = "the last good backup of an earlier Kubernetes cluster, and its keys")]
     OtherCluster,
     #[strum(to_string = "a backup of the volume can't be read")]
     Unreadable,
@@ -132,7 +136,7 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     else {
         return Decision::Refuse(Refusal::NoGoodBackup);
     };
-    keep(&mut items, Reason::NewestRoot, newest_root(facts.snapshots).map(Resource::Snapshot));
+    keep(&mut items, Reason::NewestRoot, root_at(request.now, facts));
     let data_at = present.state_at(chosen.at);
     if items.iter().any(|item| item.is_deleted() && item.at >= data_at) {
         return Decision::Refuse(Refusal::BackupTooOld(data_at));
@@ -143,7 +147,9 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     if let Some(unread) = next_to_read(&going) {
         return Decision::Read(unread.clone());
     }
-    keep(&mut items, Reason::OtherCluster, last_of_other_clusters(&going, present));
+    for last in last_of_other_clusters(&going, present) {
+        keep(&mut items, Reason::OtherCluster, resource(&last).into_iter().chain(root_at(last.at, facts)));
+    }
     keep(&mut items, Reason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
     Decision::Prune(items)
 }
@@ -171,6 +177,7 @@ fn refusal(request: &Request, facts: &Facts) -> Option<Refusal> {
 /// deleted cluster is found. Then the oldest are first, because a later volume shows when they were replaced.
 fn items(request: &Request, facts: &Facts) -> Vec<Item> {
     let cluster = &request.cluster;
+    let before = request.before.unwrap_or(request.now - LEFTOVERS_KEPT);
     let volumes = BTreeMap::from_iter(facts.volumes.iter().map(|volume| (&volume.id, volume)));
     let newest_snapshots = facts.snapshots.iter().map(|one| (&one.volume_id, one.started)).into_grouping_map().max();
     let last_created = by_member(cluster, facts.volumes).into_values().flatten().map(|volume| volume.created).max();
@@ -178,7 +185,7 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
     // When a volume stopped being needed, at the latest. The error says why its snapshots and it must stay.
     let left_at = |id: &VolumeId| {
         let replaced_at = match volumes.get(id) {
-            Some(volume) if !is_retired(volume, cluster) => return Err(Reason::InUse),
+            Some(volume) if !volume.is_retired(cluster) => return Err(Reason::InUse),
             Some(volume) => {
                 let successor = volumes.get(&VolumeId::from(&volume.tags[REPLACED_BY]));
                 let last_trace = || newest_snapshots.values().copied().chain([volume.created]).max();
@@ -187,16 +194,19 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
             None => None,
         };
         let at = replaced_at.max(newest_snapshots.get(id).copied());
-        at.filter(|at| *at < request.before).ok_or(Reason::Recent)
+        at.filter(|at| *at < before).ok_or(Reason::Recent)
     };
-    let reason_for = |snapshot: &Snapshot| match origin(snapshot, cluster, facts.policy) {
+    let reason_for = |snapshot: &Snapshot| match origin(snapshot, cluster, facts.policies) {
         None => Reason::NotOurs,
         Some(_) if facts.locks.contains_key(&snapshot.id) => Reason::Locked,
         Some(_) if snapshot.state == SnapshotState::Pending => Reason::Recent,
         // No restore has finished since, so it belongs to a drill, or to a restore that runs elsewhere.
         Some(Reason::Written) if !request.is_deleted && last_created < Some(snapshot.started) => Reason::NotOurs,
-        Some(Reason::Written) if snapshot.started >= request.before => Reason::Recent,
+        Some(Reason::Written) if snapshot.started >= before => Reason::Recent,
         Some(Reason::Written) => Reason::Written,
+        Some(Reason::Orphaned) if !request.is_deleted => {
+            by_retention(snapshot, volumes.get(&snapshot.volume_id).copied(), request, facts.policies)
+        }
         Some(origin) => left_at(&snapshot.volume_id).err().unwrap_or(origin),
     };
 
@@ -213,18 +223,23 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
     items
 }
 
-/// Whether a restore has replaced a volume of this cluster, and nobody has attached it or given it to a member again.
-fn is_retired(volume: &Volume, cluster: &ClusterName) -> bool {
-    let tags = &volume.tags;
-    tags.contains_key(REPLACED_BY)
-        && cluster_of(tags).as_ref() == Some(cluster)
-        && volume.attachment.is_none()
-        && !has_etcd_tag(tags)
-        && owner(tags).is_none()
+/// Judges a snapshot of DLM. `--older-than` can only shorten its retention if its schedule is gone.
+fn by_retention(snapshot: &Snapshot, volume: Option<&Volume>, request: &Request, policies: &Policies) -> Reason {
+    let Some(orphan) = policies.orphan(snapshot, volume) else {
+        return Reason::InUse;
+    };
+    let is_retained = request.now.duration_since(snapshot.started) <= orphan.retention;
+    if is_retained && orphan.has_schedule {
+        Reason::Retained
+    } else if request.before.map_or(is_retained, |before| snapshot.started >= before) {
+        Reason::Recent
+    } else {
+        Reason::Orphaned
+    }
 }
 
 /// Why a snapshot may be deleted one day. `None` unless our DLM policy or a restore has made it for this cluster.
-fn origin(snapshot: &Snapshot, cluster: &ClusterName, policy: Option<&str>) -> Option<Reason> {
+fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Option<Reason> {
     let tag = |key: &str| snapshot.tags.get(key).map(String::as_str);
     let owner = cluster_of(&snapshot.tags);
     if snapshot.state == SnapshotState::Archived {
@@ -236,21 +251,24 @@ fn origin(snapshot: &Snapshot, cluster: &ClusterName, policy: Option<&str>) -> O
     } else if owner.as_ref() != Some(cluster) {
         None
     } else if tag(DLM_POLICY).is_some() {
-        (tag(DLM_POLICY) == policy).then_some(Reason::Orphaned)
+        policies.owns(snapshot).then_some(Reason::Orphaned)
     } else {
         let is_rollback = tag(RESTORE).is_some() && tag(RESTORE_MEMBER).is_some() && !has_etcd_tag(&snapshot.tags);
         is_rollback.then_some(Reason::Rollback)
     }
 }
 
-/// After `kops delete cluster`, this snapshot may have the only copy of the cluster's private keys.
-fn newest_root(snapshots: &[Snapshot]) -> Option<SnapshotId> {
-    let is_of_root = |snapshot: &&Snapshot| {
-        let has_role = [ROLE_MASTER, ROLE_CONTROL_PLANE].iter().any(|role| snapshot.tags.contains_key(*role));
-        has_role && !has_etcd_tag(&snapshot.tags) && !snapshot.is_copy() && snapshot.state == SnapshotState::Completed
-    };
-    let newest = snapshots.iter().filter(is_of_root).max_by_key(|snapshot| (snapshot.started, &snapshot.id))?;
-    Some(newest.id.clone())
+/// The snapshot of a root volume that has the private keys of the cluster at this time.
+///
+/// After `kops delete cluster`, it may have the only copy of them.
+fn root_at(at: Timestamp, facts: &Facts) -> Option<Resource> {
+    let has_keys =
+        |one: &&Snapshot| one.is_of_root() && one.state == SnapshotState::Completed && facts.policies.owns(one);
+    let nearest = facts.snapshots.iter().filter(has_keys).min_by_key(|one| {
+        let later_by = one.started.duration_since(at);
+        (later_by > SAME_CLUSTER_WITHIN, later_by.abs(), &one.id)
+    })?;
+    Some(Resource::Snapshot(nearest.id.clone()))
 }
 
 /// The next backup to read until the last good one of each Kubernetes cluster on each volume is known.
@@ -275,14 +293,14 @@ fn next_to_read(going: &Backups) -> Option<&Backup> {
 /// The backup with the newest data of each Kubernetes cluster, except the present one.
 ///
 /// A check only looks back for a week. If etcd lost its data before that, nothing else protects these.
-fn last_of_other_clusters(going: &Backups, present: &BackupMetadata) -> Vec<Resource> {
+fn last_of_other_clusters(going: &Backups, present: &BackupMetadata) -> Vec<Backup> {
     let other_than = |backups: &Backups, own: &BackupMetadata| {
         backups.filter(|backup| backups.metadata(backup).is_some_and(|metadata| own.is_other_cluster(metadata)))
     };
     let mut last = Vec::new();
     let mut others = other_than(going, present);
     while let Next::Take(backup, metadata) = others.newest() {
-        last.extend(resource(backup));
+        last.push(backup.clone());
         others = other_than(&others, metadata);
     }
     last

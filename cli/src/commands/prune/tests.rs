@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule};
+use etcd_backup_aws::dlm::{Policies, Policy};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
-use etcd_backup_core::cluster::tags::Tags;
+use etcd_backup_core::cluster::tags::{DLM_SCHEDULE, Tags};
 use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
+use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::lock::{Lock, LockMode, Locks, days};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{Deletion, Files};
@@ -29,7 +32,7 @@ struct World {
     state: ClusterState,
     has_unfinished_restore: bool,
     chosen: Option<&'static str>,
-    policy: Option<&'static str>,
+    policies: Policies,
     volumes: Vec<Volume>,
     snapshots: Vec<Snapshot>,
     locks: Locks,
@@ -61,18 +64,29 @@ fn contents(letter: char, at: Timestamp) -> Verification {
 
 impl World {
     fn new() -> Self {
+        let daily = Schedule::builder().name(SCHEDULE_NAME).create_rule(CreateRule::builder().interval(24).build());
+        let policy = Policy {
+            id: "ours".to_owned(),
+            state: String::new(),
+            status_message: String::new(),
+            created: NOW,
+            modified: NOW,
+            role_arn: String::new(),
+            tags: Tags::new(),
+            details: PolicyDetails::builder().schedules(daily.build()).build(),
+        };
         let mut world = Self {
-            request: Request { cluster: "k8s".into(), before: NOW - days(14), is_deleted: false },
+            request: Request { cluster: "k8s".into(), now: NOW, before: None, is_deleted: false },
             state: ClusterState::InUse { volumes: BTreeSet::new(), backed_up_at: None },
             has_unfinished_restore: false,
             chosen: Some("newest"),
-            policy: Some("ours"),
+            policies: Policies { ours: vec![policy], ids: ["ours".to_owned()].into(), others: Vec::new() },
             volumes: Vec::new(),
             snapshots: Vec::new(),
             locks: Locks::new(),
             contents: BTreeMap::new(),
         };
-        world.volume("live", 20, MEMBER).attach().snapshot("newest", "live", 0, DLM);
+        world.keeping(14).volume("live", 20, MEMBER).attach().snapshot("newest", "live", 0, DLM);
         world
     }
 
@@ -99,6 +113,10 @@ impl World {
     }
 
     fn snapshot(&mut self, id: &str, volume: &str, age_days: i32, text: &str) -> &mut Self {
+        let mut tags = tags(text);
+        if text.contains("aws:dlm") {
+            tags.entry(DLM_SCHEDULE.to_owned()).or_insert(SCHEDULE_NAME.to_owned());
+        }
         self.snapshots.push(Snapshot {
             id: id.into(),
             volume_id: volume.into(),
@@ -106,7 +124,7 @@ impl World {
             started: NOW - days(age_days),
             size_gib: 1,
             encryption: None,
-            tags: Arc::new(tags(text)),
+            tags: Arc::new(tags),
         });
         self.having('A')
     }
@@ -122,6 +140,28 @@ impl World {
     fn being(&mut self, state: SnapshotState) -> &mut Self {
         self.snapshots.last_mut().unwrap().state = state;
         self
+    }
+
+    fn schedule(&mut self, change: impl FnOnce(&mut Schedule)) -> &mut Self {
+        self.set(|it| change(&mut it.policies.ours[0].details.schedules.as_mut().unwrap()[0]))
+    }
+
+    fn keeping(&mut self, count: i32) -> &mut Self {
+        self.schedule(|it| it.retain_rule = Some(RetainRule::builder().count(count).build()))
+    }
+
+    fn keeping_for(&mut self, number: i32, unit: &str) -> &mut Self {
+        let rule = RetainRule::builder().interval(number).interval_unit(unit.into());
+        self.schedule(|it| it.retain_rule = Some(rule.build()))
+    }
+
+    fn with_new_policy(&mut self) -> &mut Self {
+        self.policies.ours[0].id = "new".to_owned();
+        self.set(|it| it.policies.ids = ["new".to_owned()].into())
+    }
+
+    fn older_than(&mut self, age_days: i32) -> &mut Self {
+        self.set(|it| it.request.before = Some(NOW - days(age_days)))
     }
 
     fn lock(&mut self, id: &str) -> &mut Self {
@@ -169,7 +209,7 @@ impl World {
                 has_unfinished_restore: self.has_unfinished_restore,
                 chosen: chosen.as_ref(),
                 backups: &backups,
-                policy: self.policy,
+                policies: &self.policies,
                 volumes: &self.volumes,
                 snapshots: &self.snapshots,
                 locks: &self.locks,
@@ -218,16 +258,15 @@ fn only_old_snapshots_by_our_policy_of_volumes_that_are_gone_are_deleted() {
         (|it| it.orphan().being(SnapshotState::Pending), "orphan:Recent"),
         (|it| it.orphan().being(SnapshotState::Archived), "orphan:NotOurs"),
         (|it| it.orphan().lock("orphan"), "orphan:Locked"),
-        (|it| it.orphan().set(|it| it.policy = Some("another")), "orphan:NotOurs"),
-        (|it| it.orphan().set(|it| it.policy = None), "orphan:NotOurs"),
-        // The newest snapshot of the volume counts.
+        (|it| it.orphan().set(|it| it.policies.ours[0].id = "another".to_owned()), "orphan:NotOurs"),
+        (|it| it.orphan().set(|it| it.policies.ours.clear()), "orphan:NotOurs"),
         (|it| it.orphan().snapshot("last", "gone", 15, DLM), "orphan last"),
-        (|it| it.orphan().snapshot("last", "gone", 14, DLM), "orphan:Recent last:Recent"),
+        (|it| it.orphan().snapshot("last", "gone", 14, DLM), "orphan last:Retained"),
         // The volume exists, whatever its tags are.
         (|it| it.orphan().volume("gone", 99, ""), "orphan:InUse"),
         (|it| it.snapshot("old", "live", 19, DLM), "old:InUse"),
         (|it| it.snapshot("manual", "gone", 21, MEMBER), "manual:NotOurs"),
-        (|it| it.snapshot("manual", "gone", 21, MEMBER).set(|it| it.policy = None), "manual:NotOurs"),
+        (|it| it.snapshot("manual", "gone", 21, MEMBER).set(|it| it.policies.ours.clear()), "manual:NotOurs"),
         (|it| it.snapshot("copy", COPY, 21, DLM), "copy:NotOurs"),
         (|it| it.snapshot("other", "gone", 21, &DLM.replace("=k8s", "=dev")), "other:NotOurs"),
         (|it| it.snapshot("both", "gone", 21, &format!("{DLM} kubernetes.io/cluster/dev=owned")), "both:NotOurs"),
@@ -235,10 +274,56 @@ fn only_old_snapshots_by_our_policy_of_volumes_that_are_gone_are_deleted() {
 }
 
 #[test]
+fn a_snapshot_stays_for_the_retention_of_its_schedule() {
+    check(&[
+        (|it| it.orphan().keeping(20), "orphan"),
+        (|it| it.orphan().keeping(21), "orphan:Retained"),
+        (|it| it.orphan().keeping(30).older_than(0), "orphan:Retained"),
+        (|it| it.orphan().older_than(30), "orphan:Recent"),
+        (|it| it.orphan().keeping_for(2, "WEEKS"), "orphan"),
+        (|it| it.orphan().keeping_for(1, "YEARS"), "orphan:Retained"),
+        (|it| it.snapshot("last", "gone", 31, DLM).keeping_for(1, "MONTHS"), "last:Retained"),
+        (|it| it.snapshot("last", "gone", 4, DLM).keeping(3), "last"),
+        // A cron expression has no interval.
+        (|it| it.orphan().schedule(|it| it.create_rule = Some(CreateRule::builder().build())), "orphan:Retained"),
+        (|it| it.orphan().schedule(|it| it.archive_rule = Some(ArchiveRule::builder().build())), "orphan:Retained"),
+        (|it| it.restored().keeping(30), "written dlm:Retained rollback old"),
+        (|it| it.deleted().with_flag_deleted().orphan().keeping(30), "orphan"),
+    ]);
+}
+
+#[test]
+fn the_snapshots_of_a_schedule_that_is_gone_are_deleted_by_their_age() {
+    fn weekly(world: &mut World, age_days: i32) -> &mut World {
+        world.snapshot("weekly", "live", age_days, &format!("{DLM} {DLM_SCHEDULE}=Weekly"))
+    }
+    check(&[
+        (|it| weekly(it, 15), "weekly"),
+        (|it| weekly(it, 13), "weekly:Recent"),
+        (|it| weekly(it, 13).older_than(1), "weekly"),
+        (|it| it.snapshot("old", "live", 19, DLM).with_new_policy(), "old"),
+        (|it| it.orphan().with_new_policy().keeping(30), "orphan:Recent"),
+        (|it| it.orphan().with_new_policy().keeping(30).older_than(1), "orphan"),
+        // Nothing shows that the deleted policy was ours.
+        (|it| weekly(it, 15).with_new_policy(), "weekly:NotOurs"),
+    ]);
+}
+
+#[test]
+fn the_keys_of_each_earlier_cluster_stay_beside_its_backup() {
+    let mut world = World::new();
+    world.snapshot("b", "of-b", 30, DLM).having('B').snapshot("c", "of-c", 40, DLM).having('C');
+    for age_days in [43, 42, 39, 30, 29, 1] {
+        world.snapshot(&age_days.to_string(), "root", age_days, ROOT);
+    }
+    assert_eq!(world.outcome(), "43 42:OtherCluster c:OtherCluster 39 30:OtherCluster b:OtherCluster 29 1:Retained");
+}
+
+#[test]
 fn the_newest_snapshot_of_a_root_volume_stays() {
     check(&[
         (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "root", 21, ROOT), "1 2:NewestRoot"),
-        (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "next", 1, ROOT), "1 2:Recent"),
+        (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "next", 1, ROOT), "1 2:Retained"),
         (|it| it.snapshot("1", "root", 22, ROOT).snapshot("2", COPY, 1, ROOT), "1:NewestRoot 2:NotOurs"),
         (
             |it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "root", 21, ROOT).being(SnapshotState::Error),
@@ -253,10 +338,7 @@ fn what_a_restore_has_left_goes_together() {
     check(&[
         (|it| it.restored(), "written dlm rollback old"),
         (|it| it.restored().lock("rollback"), "written dlm rollback:Locked old"),
-        (
-            |it| it.restored().set(|it| it.request.before = NOW - days(20)),
-            "old:Recent dlm:Recent rollback:Recent written:Recent",
-        ),
+        (|it| it.restored().older_than(20), "old:Recent dlm rollback:Recent written:Recent"),
         (|it| it.restored().attach(), IN_USE),
         // Somebody has gone back by hand.
         (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("k8s.io/etcd/main=broken"))), IN_USE),

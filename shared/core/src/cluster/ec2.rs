@@ -6,8 +6,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::tags::{CLUSTER, DLM_SCHEDULE, Tags, owner};
-use crate::ids::{InstanceId, SnapshotId, VolumeId};
+use super::has_etcd_tag;
+use super::tags::{CLUSTER, DLM_SCHEDULE, REPLACED_BY, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, cluster_of, owner};
+use crate::ids::{ClusterName, InstanceId, SnapshotId, VolumeId};
 
 /// An EBS volume that isn't being deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +27,18 @@ pub struct Volume {
     /// `None` if it isn't attached.
     pub attachment: Option<Attachment>,
     pub tags: Tags,
+}
+
+impl Volume {
+    /// Whether a restore of this cluster has replaced it, and nobody has attached it or given it to a member again.
+    pub fn is_retired(&self, cluster: &ClusterName) -> bool {
+        let tags = &self.tags;
+        tags.contains_key(REPLACED_BY)
+            && cluster_of(tags).as_ref() == Some(cluster)
+            && self.attachment.is_none()
+            && !has_etcd_tag(tags)
+            && owner(tags).is_none()
+    }
 }
 
 /// A volume's size, type and provisioned performance.
@@ -106,6 +119,11 @@ impl Snapshot {
     /// Whether its tags name a member of `main`, or only a cluster, as after a person has tagged a copy.
     pub fn may_be_of_main(&self) -> bool {
         owner(&self.tags).map_or_else(|| self.tags.keys().eq([CLUSTER]), |(_, key)| key.is_main())
+    }
+
+    /// Whether it is of the root volume of a control-plane node, which has the cluster's private keys.
+    pub fn is_of_root(&self) -> bool {
+        [ROLE_MASTER, ROLE_CONTROL_PLANE].iter().any(|role| self.tags.contains_key(*role)) && !has_etcd_tag(&self.tags)
     }
 
     /// The ARN of its KMS key.
