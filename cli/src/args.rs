@@ -58,7 +58,7 @@ pub struct ClusterArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     pub of: ClusterArgs,
-    /// This plan, restore or drill instead of the latest
+    /// This plan, restore or drill instead of the latest restore
     #[arg(long, value_parser = restore_id)]
     pub id: Option<RestoreId>,
 }

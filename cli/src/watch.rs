@@ -15,6 +15,8 @@ use crate::error::{Exit, Failure};
 pub const ASK_EVERY: Duration = Duration::from_secs(3);
 /// A question that has no response after this time is asked again.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+/// After Ctrl-C, nobody wants to wait longer than this for the status.
+const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How often in a row an event is sent if its response is lost.
 const ATTEMPTS_MAX: usize = 4;
 /// An invocation that resumes a restore removes its old problem within this time.
@@ -110,8 +112,9 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
         event.action = action;
         event.command(&client.shell())
     };
-    let [drill, status, restore] = [Action::Drill, Action::Status, Action::Restore].map(command);
-    let resume = format!("To resume it within two hours:\n{restore}\n{}", more("lost-cluster"));
+    let [drill, status, restore, cancel] =
+        [Action::Drill, Action::Status, Action::Restore, Action::Cancel].map(command);
+    let topic = more("lost-cluster");
     let text = match (watched.action, client.is_local()) {
         (Action::Drill, false) => "The drill continues in AWS, and deletes what it has created.".to_owned(),
         (Action::Drill, true) => {
@@ -120,24 +123,36 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
             )
         }
         (_, false) => {
-            format!("This has only ended the watching. The restore continues in AWS. To see how far it is:\n{status}")
+            let last = timeout(LAST_ANSWER_WITHIN, client.send::<Status>(&watched)).await;
+            let offer = match last.ok().and_then(Result::ok).map(|last| last.stage) {
+                Some(Stage::CreatingVolumes) => format!("\nTo cancel it before it changes the cluster:\n{cancel}"),
+                Some(Stage::Planned) | None => {
+                    format!("\nWhen that shows that it creates volumes, you can cancel it:\n{cancel}")
+                }
+                Some(_) => String::new(),
+            };
+            format!("The restore continues in AWS. To see how far it is:\n{status}{offer}")
         }
         (_, true) => match client.pause(&watched).await {
             Ok(last) => {
                 let state = last.cluster_state_text.unwrap_or_default();
+                let resume = client.shell().resume(&last.cluster, &last.restore_id);
+                let resume = format!("To resume it within two hours:\n{resume}");
                 match last.stage {
                     Stage::Planned => format!("The restore has not begun. {state}"),
-                    Stage::CreatingVolumes => format!("The restore is paused. {state} {resume}"),
+                    Stage::CreatingVolumes => {
+                        format!("The restore is paused. {state} {resume}\nTo cancel it:\n{cancel}\n{topic}")
+                    }
                     Stage::ReplacingControlPlane | Stage::StartingEtcd => format!(
                         "The restore is paused. {state} Until it is done, the API server may be down, and {NO_KOPS}. \
-                         {resume}"
+                         {resume}\n{topic}"
                     ),
                     _ => format!("The restore has ended. {state} To see how:\n{status}"),
                 }
             }
             Err(failure) => format!(
                 "It is unknown how far the restore is, and the cluster may be down: {}\nUntil it is done, {NO_KOPS}. \
-                 {resume}",
+                 To resume it within two hours:\n{restore}\n{topic}",
                 failure.message
             ),
         },

@@ -49,7 +49,8 @@ def test_a_plan_of_the_stack_names_the_account_and_each_line_has_the_profile(aws
         done = run(aws, f"{line} --profile ops", code, **as_ops)
         offered = re.findall("^ *(?:etcd-backup|aws) .*", done.stdout + done.stderr, re.MULTILINE)
         assert offered and all(f"--region {aws.region} --profile ops" in one for one in offered), done
-    [alert] = aws.messages
+    begun, alert = aws.messages
+    assert "--profile" not in begun["message"]
     assert "etcd-backup restore" in alert["message"] and "--profile" not in alert["message"]
 
 
@@ -111,7 +112,7 @@ def test_the_question_comes_after_the_same_text_as_that_of_a_dry_run(aws):
         assert advice in shown
     # The question takes the place of the command that applies the plan.
     shown, applies = shown.split(": etcd-backup restore ")
-    assert "--yes" in applies
+    assert "--id" in applies
     for options in ["", "-o json"]:
         asked = words(run(aws, f"restore {NAME} {options}", 1, typed="no\n").stdout)
         assert f"{shown}. To restore, {QUESTION}" in asked

@@ -170,7 +170,8 @@ def test_the_output_of_each_command(aws, cluster, has_stack):
         run(aws, line, code)
         for line, code in [("converge", 3), ("converge --yes", 0), ("converge", 0), (f"audit {NAME}", 0)]
     ]
-    assert [message["subject"] for message in aws.messages] == [f"The restore of {NAME} is done"] * has_stack
+    subjects = [f"The restore of {NAME} {what}" for what in ("has begun", "is done")]
+    assert [message["subject"] for message in aws.messages] == subjects * has_stack
     assert_snapshot("with-a-stack" if has_stack else "without-a-stack", runs)
 
 
@@ -309,12 +310,13 @@ def test_ctrl_c_says_where_things_stand_and_how_to_go_on(aws, cluster, has_stack
 
     command = start(aws, f"restore {NAME}", terminal=True)
     command.wait_for(QUESTION)
-    assert interrupt(command) == "No restore has begun.\n"
+    assert interrupt(command) == "This command has changed nothing.\n"
     assert not changes(aws)
 
     command = start(aws, f"restore {NAME} --yes", terminal=True)
     wait_for_call(aws, "CompleteSnapshot")
     said = interrupt(command)
+    assert f"etcd-backup cancel {NAME}" in said
     if has_stack:
         assert "The restore continues in AWS" in said
         aws.advance(minutes=10)
@@ -326,7 +328,10 @@ def test_ctrl_c_says_where_things_stand_and_how_to_go_on(aws, cluster, has_stack
         command.type(f"{NAME}\n")
         wait_for_call(aws, "TerminateInstances")
         said = interrupt(command)
-        assert "the API server may be down" in said
+        assert "the API server may be down" in said and "cancel" not in said
+        command = start(aws, f"restore {NAME}", terminal=True)
+        command.wait_for(f"To resume this restore, {QUESTION}")
+        assert interrupt(command) == "This command has changed nothing.\n"
     assert invoke_offered(aws, said)["stage"] == "done"
     assert_is_restored(aws, cluster)
 

@@ -7,7 +7,7 @@ import pytest
 
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on
-from harness.restore_helpers import plan, refusal, status_of
+from harness.restore_helpers import ask, plan, refusal
 from harness.shell import blocks, run_bash, run_with_real_cli
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -129,11 +129,12 @@ def test_a_plan_warns_of_the_empty_cluster_and_of_a_missing_encryption_config(aw
 def test_what_the_audit_sees_overrules_an_older_check_until_the_deletion_counts_as_wanted(aws):
     cluster = make_cluster(aws, versions=True)
     aws.invoke("converge", {})
-    plan(aws, cluster)
+    id = plan(aws, cluster)["restore_id"]
     assert audit(aws, cluster)["clusters"][0]["restorable"]
     cluster.delete_by_kops(STORE)
 
-    found, refused, status = aws.invoke("audit", {}), refusal(plan, aws, cluster), status_of(aws, cluster)
+    found, refused = aws.invoke("audit", {}), refusal(plan, aws, cluster)
+    status = ask(aws, cluster, "status", restore_id=id)
     assert (found["clusters"][0]["restorable"], status["cluster_state"]) == (False, "deleted")
     assert [finding["kind"] for finding in found["findings"]] == ["volume_missing"]
     for text in (found["text"], refused.message, status["text"]):

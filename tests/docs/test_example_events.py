@@ -39,9 +39,9 @@ def test_every_event_does_what_its_name_says(aws):
     assert send("restore/drill")["stage"] == "done"
 
     plan = send("restore/plan")
-    assert send("restore/status")["restore_id"] == plan["restore_id"]
     aws.fail("ec2", "CreateVolume", count=3, code="VolumeLimitExceeded", status=400)
     assert send("restore/restore", restore_id=plan["restore_id"])["stage"] == "creating_volumes"
+    assert send("restore/status")["restore_id"] == plan["restore_id"]
     assert send("restore/cancel")["stage"] == "cancelled"
     cluster.lose_volumes()
     assert send("restore/restore-if-lost")["stage"] == "done"
@@ -73,9 +73,10 @@ def test_a_plan_has_the_event_that_applies_it(aws, fields):
 def test_no_event_is_offered_for_an_outdated_plan_or_by_the_command(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()
-    assert "restore_id" not in aws.command("restore", cluster.name, "--dry-run").stdout
+    shown = aws.command("restore", cluster.name, "--dry-run").stdout
+    assert "restore_id" not in shown
     aws.advance(hours=2)
-    outdated = aws.invoke("restore", {"cluster": cluster.name, "action": "status"})
+    outdated = aws.invoke("restore", {"cluster": cluster.name, "action": "status", "restore_id": shown.split()[1]})
     assert outdated["next_event"] is None and "restore_id" not in outdated["text"]
 
 

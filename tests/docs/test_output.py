@@ -79,6 +79,7 @@ def test_readme(aws, tmp_path, monkeypatch):
         status, _, text = run_bash(aws, page.command_before("response")).partition("\n")
         assert "FunctionError" not in status
         page.show("response", wrapped(text.partition("\n1. ")[0]) + "\n…")
+    assert text in run_bash(aws, blocks("README.md", "Restore with one event")[-1])
     assert_runs_on(aws, cluster, {})
 
 

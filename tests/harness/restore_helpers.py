@@ -1,5 +1,7 @@
 """What the tests of the function `restore` share."""
 
+import re
+
 import pytest
 
 from harness.invariants import event_to_apply, invoke_offered
@@ -36,8 +38,9 @@ def apply(aws, answer):
 
 
 def restore_as_offered(aws, message):
-    """Pastes the first command that a message offers, and waits until the restore has ended or has a problem."""
-    return aws.finish_restore(invoke_offered(aws, message)["cluster"])
+    """Pastes the first command that a message offers, agrees, and waits until the restore ends or has a problem."""
+    agreed = re.sub(r"(--id r-\w+) (?!--yes)", r"\1 --yes ", message)
+    return aws.finish_restore(invoke_offered(aws, agreed)["cluster"])
 
 
 def begin(aws, cluster, **options):

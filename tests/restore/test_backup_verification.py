@@ -302,18 +302,13 @@ def test_ec2_is_only_asked_for_the_snapshots_of_the_cluster(aws):
         assert re.search(f"{cluster.name}|snapshot-id", str(request["Filters"]))
 
 
-def test_a_snapshot_of_another_cluster_keeps_its_tags(aws):
+def test_a_snapshot_of_another_cluster_is_refused(aws):
     cluster, other = aws.cluster(), aws.cluster("other.mycompany.tld")
     id = other.back_up()["main/a"]
     with pytest.raises(FunctionError, match="belongs to another cluster") as error:
         plan(aws, cluster, backup=id)
-    before = set(aws.ec2.snapshots)
-    run_commands(aws, error.value.message)
-    [copy] = set(aws.ec2.snapshots) - before
-    aws.ec2.snapshots[copy].image = aws.ec2.snapshots[id].image
-    aws.advance(minutes=5)
-    assert plan(aws, cluster, backup=copy)["backup"]["id"] == copy
-    assert plan(aws, other)["stage"] == "planned"
+    assert "aws ec2" not in error.value.message
+    assert invoke_offered(aws, error.value.message)["action"] == "list"
 
 
 def test_backups_of_a_cluster_that_was_restored_on_purpose_are_not_doubtful(aws):

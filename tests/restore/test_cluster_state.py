@@ -198,14 +198,15 @@ def test_blank_volumes_after_a_restore_need_another_one(aws, cluster):
 def test_status_offers_no_plan_whose_volumes_have_changed(aws, cluster):
     cluster.back_up()
     planned = plan(aws, cluster)
+    event = event_to_apply(planned) | {"action": "status"}
     failure = aws.fail("ec2", "DescribeVolumes", count=99, code="UnauthorizedOperation", status=403)
-    assert status_of(aws, cluster)["problem"] is None, "volumes that weren't seen haven't changed"
+    assert aws.invoke("restore", event)["problem"] is None, "volumes that weren't seen haven't changed"
     failure.count = 0
-    assert status_of(aws, cluster)["next_event"] == event_to_apply(planned)
+    assert aws.invoke("restore", event)["next_event"] == event_to_apply(planned)
 
     cluster.lose_volumes()
     cluster.update_by_kops()
-    status = status_of(aws, cluster)
+    status = aws.invoke("restore", event)
     assert (status["problem_type"], status["next_event"]) == ("PlanOutdated", None)
     assert "Apply this plan" not in status["text"]
 

@@ -107,7 +107,7 @@ def test_a_volume_that_vanishes_is_named_with_its_key_within_a_minute(aws):
     stopped = apply(aws, planned)
     assert stopped["problem_type"] == "VolumeFailed" and names_key(stopped["problem"])
     [created] = calls_of(aws, "CreateVolume")
-    assert calls_of(aws, "Publish")[0].at - created.at < timedelta(minutes=1)
+    assert calls_of(aws, "Publish")[1].at - created.at < timedelta(minutes=1)
 
 
 def test_the_documented_permissions_are_enough_with_a_customers_key(aws):

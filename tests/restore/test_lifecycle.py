@@ -45,7 +45,10 @@ def test_a_name_alone_brings_a_lost_cluster_back_without_a_schedule(aws, cluster
 
     # The AWS CLI repeats a call whose answer is late.
     calls = len(aws.calls)
-    assert aws.invoke("restore", {"cluster": cluster.name})["stage"] == "planned"
+    again = aws.invoke("restore", {"cluster": cluster.name})
+    assert again["stage"] == "planned" and again["text"].startswith(answer["summary"])
+    assert "not begun" not in again["text"]
+    assert invoke_offered(aws, again["text"])["restore_id"] == answer["restore_id"], "a plan must not hide it"
     assert work_on(aws, answer)["stage"] == "done"
     assert not changes(aws, calls)
 
@@ -63,8 +66,10 @@ def test_a_name_alone_only_plans_if_a_volume_of_main_is_left(aws, removed):
     assert (answer["stage"], changes(aws)) == ("planned", [])
     assert volumes_of(answer, "old_volume_id")["main/c"] == left
     assert f"has not begun, because the cluster still has the volume {left}" in answer["text"]
-    [command] = re.findall(f"^etcd-backup restore .* --id {answer['restore_id']} --yes.*", answer["text"], re.MULTILINE)
-    assert_runs_on(aws, cluster, volumes_of(invoke_offered(aws, command)))
+    [command] = re.findall(f"^etcd-backup restore .* --id {answer['restore_id']} .*", answer["text"], re.MULTILINE)
+    assert refusal(ask, aws, cluster, "status").type == "RestoreNotFound"
+    assert (invoke_offered(aws, command)["stage"], changes(aws)) == ("planned", [])
+    assert_runs_on(aws, cluster, volumes_of(invoke_offered(aws, f"{command} --yes")))
 
 
 def test_a_name_alone_only_plans_while_a_newer_snapshot_is_written(aws, cluster):

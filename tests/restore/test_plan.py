@@ -168,6 +168,19 @@ def test_volumes_of_pods_that_were_created_deleted_or_moved(aws, tmp_path):
     assert {name for name in now_on if aws.ec2.volumes[ids[name]].attachment} == {"stays", "old-stays"}
 
 
+def test_no_step_names_a_volume_or_a_node_of_another_cluster(aws, tmp_path):
+    """Somebody has copied a snapshot of production, and has tagged it for this cluster."""
+    cluster, production = small_cluster(aws), small_cluster(aws, name="production.mycompany.tld")
+    first, second = launch_node(aws, production), launch_node(aws, production)
+    untagged, detached = create_volume(aws), create_volume(aws, tags_of_claim(production, "detached"))
+    objects = node("first", is_control_plane=False, instance=first)
+    objects |= attached_volume("untagged", untagged, "first") | attached_volume("detached", detached, "first")
+    back_up_with(aws, cluster, tmp_path, objects)
+    aws.ec2.attach_volume(untagged, second, "/dev/xvdba")
+    done = aws.plan_and_restore({"cluster": cluster.name, "backup": [*aws.ec2.snapshots][-1]})
+    assert done["stage"] == "done" and not re.search(f"{untagged}|{second}|volumeattachment", done["text"])
+
+
 def test_nodes_that_the_backup_does_not_know_are_counted_unless_it_is_encrypted(aws, tmp_path):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     back_up_with(aws, cluster, tmp_path, node("gone", is_control_plane=False))

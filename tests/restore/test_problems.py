@@ -42,7 +42,7 @@ def test_a_volume_that_fails_is_created_again(aws, outcome):
     audit = aws.invoke("audit", {})["text"]
     assert "has stopped" in invoke_offered(aws, audit.partition("See how to finish the restore")[2])["text"]
 
-    answer = restore_as_offered(aws, aws.messages[0]["message"].partition("Then resume the restore:")[2])
+    answer = restore_as_offered(aws, aws.messages[1]["message"].partition("Then resume the restore:")[2])
     assert answer["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(answer))
     assert operations(aws).count("CreateVolume") == len(old) + 1

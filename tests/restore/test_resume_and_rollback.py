@@ -118,7 +118,8 @@ def test_people_are_told_once_that_a_restore_takes_long(aws):
     plan(aws, cluster)
     aws.advance(minutes=29)
     assert aws.finish_restore(cluster.name)["restore_id"] == restore_id, "a plan must not hide the end"
-    late, done = aws.messages
+    begun, late, done = aws.messages
+    assert "has begun" in begun["subject"] and "etcd-backup cancel" in begun["message"]
     assert "unusually long" in late["subject"] and "0 of 1 new snapshots" in late["message"]
     assert "is done" in done["subject"]
 

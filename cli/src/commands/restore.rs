@@ -49,7 +49,7 @@ fn member_and_zone(text: &str) -> Result<(String, String), &'static str> {
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let ui = client.ui;
-    client.if_interrupted.set("No restore has begun.");
+    client.if_interrupted.set("This command has changed nothing.");
     if let Some(at) = arguments.at {
         let time = with_age(at, Timestamp::now());
         ui.note(&format!("Looking for the state of {time}."));
@@ -71,6 +71,9 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     }
     if arguments.dry_run || !arguments.yes && !ui.can_ask() {
         ui.status(&offered);
+        if arguments.id.is_some() && !arguments.dry_run {
+            ui.note("\nNothing was done, because there is no terminal to ask you. In a script, add --yes.");
+        }
         return Ok(Exit::Success);
     }
 
@@ -90,7 +93,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
 
 /// A plan or a restore without the command that applies it, because this command is about to do that.
 fn without_command(status: &Status) -> Status {
-    let applies = format!("--id {} --yes", status.restore_id);
+    let applies = format!("restore {} --id {}", status.cluster, status.restore_id);
     let without = |text: &String| {
         let mut lines: Vec<String> = Vec::new();
         for line in text.lines() {

@@ -64,6 +64,7 @@ pub async fn start(
             // If the computer sleeps from here on, the restore ends because it makes no progress.
             restores.begin(Restore { progressed_at: checked_at, ..after_other_restores(plan, &inventory, now) }, now);
             if context.records.save(&mut restores).await? {
+                worker::announce_start(context, &restores).await;
                 return Ok(());
             }
         }

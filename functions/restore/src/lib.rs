@@ -31,8 +31,8 @@ use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Action, BackupList, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated, Plan, Problem, Reason,
-    Record, Restore, Stage, Status, TakenSnapshot, Warning,
+    Action, BackupList, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated, Problem, Reason, Record,
+    Restore, Stage, Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -53,6 +53,8 @@ use crate::report::Report;
 const RESERVE: SignedDuration = SignedDuration::from_secs(10);
 /// A plan can be applied for this time after it was finished.
 const PLAN_VALID_FOR: SignedDuration = SignedDuration::from_hours(1);
+/// An event within this time after a restore may be a repetition of the one that began it.
+const REPEATED_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// Temporary failures of AWS are repeated for at least 5 minutes.
 const RETRY: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(10)).with_max_times(30);
 
@@ -245,7 +247,11 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
     }
     let (plan, backup) = plan::make_and_keep(context, event).await?;
     if plan.surviving_data.is_some() {
-        return Ok(context.report(Action::Restore).of_plan(&plan, &plan.state, None));
+        let report = context.report(Action::Restore);
+        return Ok(match record.latest() {
+            Some(last) if last.done_at() > Some(report.now - REPEATED_WITHIN) => report.of_plan_after(last, &plan),
+            _ => report.of_plan(&plan, &plan.state, None),
+        });
     }
     match apply::start(context, &plan, backup).await {
         // The same event was sent twice, and the other invocation was faster.
@@ -302,13 +308,13 @@ async fn drill(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     status_in(context, event, &drills, id).await
 }
 
-/// Responds about the named plan, restore or drill, or else about the latest plan or restore.
+/// Responds about the named plan, restore or drill, or else about the latest restore.
 async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     let records = context.records;
     let cluster = &event.cluster;
     let now = Timestamp::now();
     let (restores, plans) = tokio::try_join!(records.restores(cluster), records.plans(cluster))?;
-    let id = event.restore_id.as_ref().or(latest(&restores, &plans)).ok_or(Problem::NeverRestored)?;
+    let id = event.restore_id.as_ref().or(restores.latest().map(Restore::id)).ok_or(Problem::NeverRestored)?;
     if restores.find(id).is_some() {
         status_in(context, event, &restores, id).await
     } else if let Some(plan) = plans.find(id) {
@@ -321,17 +327,6 @@ async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
         Ok(context.report(Action::Status).of_plan(plan, &state, outdated.as_ref()))
     } else {
         status_in(context, event, &records.drills(cluster).await?, id).await
-    }
-}
-
-/// The unfinished restore, or else the later one of the latest restore and the latest plan.
-fn latest<'a>(restores: &'a Record<Restore>, plans: &'a Record<Plan>) -> Option<&'a RestoreId> {
-    match (restores.latest(), plans.latest()) {
-        (Some(restore), Some(plan)) if restore.is_unfinished() || plan.made_at <= restore.stage_began_at => {
-            Some(restore.id())
-        }
-        (_, Some(plan)) => Some(&plan.id),
-        (restore, None) => restore.map(Restore::id),
     }
 }
 

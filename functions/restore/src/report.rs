@@ -53,6 +53,18 @@ impl Report<'_> {
         status
     }
 
+    /// The response to an event that may be a repetition, because the response about this restore was lost.
+    pub fn of_plan_after(self, restore: &Restore, plan: &Plan) -> Status {
+        let done = summary::of_restore(restore, Some(&plan.state), None, self);
+        let show = self.shell.etcd_backup("status", plan.cluster());
+        let first = format!(
+            "{done}\n\nTo see its next steps:\n{show}\n\nYou only need the plan below to restore the cluster again."
+        );
+        let status = Self { action: Action::Plan, ..self }.of_plan(plan, &plan.state, None);
+        let [summary, text] = [&status.summary, &status.text].map(|rest| format!("{first}\n\n{rest}"));
+        Status { action: self.action, summary, text, ..status }
+    }
+
     /// The response about a check.
     pub fn of_check(self, check: &Check) -> CheckStatus {
         let cluster = &check.event.cluster;
@@ -75,7 +87,7 @@ impl Report<'_> {
 
     /// The response about a restore or a drill of this record. `state` is only `None` while somebody works on it.
     pub fn of_restore(self, record: &Record<Restore>, restore: &Restore, state: Option<&ClusterState>) -> Status {
-        let resume = self.is_paused(record, restore).then(|| next_steps::apply(&restore.plan, self.shell));
+        let resume = self.is_paused(record, restore).then(|| self.shell.resume(restore.plan.cluster(), restore.id()));
         let has_stopped = !restore.is_running() && restore.stage != Stage::Replaced;
         let problem = if has_stopped { restore.problem.as_ref() } else { None };
         let mut status = Status {

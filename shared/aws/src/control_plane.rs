@@ -55,6 +55,11 @@ pub async fn worker_nodes(aws: &Aws, cluster: &ClusterName) -> Result<BTreeSet<I
     Ok(nodes.into_iter().filter(|(_, node)| !node.is_terminating).map(|(id, _)| id).collect())
 }
 
+/// All instances of a cluster, whatever their role is.
+pub async fn all_nodes(aws: &Aws, cluster: &ClusterName) -> Result<BTreeSet<InstanceId>, AwsError> {
+    Ok(instances(aws, cluster, has_tag_key([CLUSTER])).await?.into_keys().collect())
+}
+
 async fn instances(
     aws: &Aws,
     cluster: &ClusterName,

@@ -6,7 +6,7 @@
 use std::fmt::{self, Display};
 
 use crate::format::{is_control, sanitize};
-use crate::ids::{ClusterName, InstanceId, VolumeId};
+use crate::ids::{ClusterName, InstanceId, RestoreId, VolumeId};
 
 /// The programs with which a [`ShellCommand`] may begin.
 const PROGRAMS: [&str; 10] =
@@ -182,6 +182,11 @@ impl Shell {
     /// The command that shows the plan for the newest backup, and changes nothing.
     pub fn plan(&self, cluster: &ClusterName) -> ShellCommand {
         self.with_place(ShellCommand::new("etcd-backup restore").arg(cluster).words("--dry-run"))
+    }
+
+    /// The command that resumes a restore. It doesn't ask again, so never offer it for one that may not have begun.
+    pub fn resume(&self, cluster: &ClusterName, id: &RestoreId) -> ShellCommand {
+        self.with_place(ShellCommand::new("etcd-backup restore").arg(cluster).option("--id", id).words("--yes"))
     }
 
     /// The command that audits one cluster, or all.

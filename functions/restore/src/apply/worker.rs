@@ -8,8 +8,9 @@ use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::tags::UNUSED;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::restore::{Action, Leftovers, Problem, Reason, Record, Restore, Stage, Step};
+use etcd_backup_core::restore::{Action, Leftovers, Problem, Reason, Record, Restore, Stage, Status, Step};
 use etcd_backup_core::shell::Shell;
+use etcd_backup_core::state::ClusterState;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
 
@@ -332,15 +333,20 @@ fn leftovers_in_record(restore: &Restore) -> Leftovers {
     left
 }
 
+/// Tells people that the latest restore has begun, while they can still cancel it.
+pub async fn announce_start(context: Context<'_>, record: &Record<Restore>) {
+    if let Some(restore) = record.latest() {
+        publish(context, status_for_alert(context, record, restore, None), "has begun").await;
+    }
+}
+
 /// Sends the status of the latest restore to the alert topic. Whoever began it may no longer look.
 pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
     let Some(restore) = record.latest() else {
         return;
     };
     let (state, _) = context.look(restore.plan.cluster()).await;
-    // Those who read an alert don't have the profile of the person who began the restore.
-    let shell = &Shell::new(context.shell.region.clone());
-    let status = Report { shell, ..context.report(Action::Status) }.of_restore(record, restore, Some(&state));
+    let status = status_for_alert(context, record, restore, Some(&state));
     if restore.is_drill {
         // The audit reports a failed drill. This line is the evidence for auditors.
         let cluster = &status.cluster;
@@ -359,6 +365,21 @@ pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
         _ if restore.is_running() => "takes unusually long",
         _ => "has a problem",
     };
+    publish(context, status, what).await;
+}
+
+fn status_for_alert(
+    context: Context<'_>,
+    record: &Record<Restore>,
+    restore: &Restore,
+    state: Option<&ClusterState>,
+) -> Status {
+    // Those who read an alert don't have the profile of the person who began the restore.
+    let shell = &Shell::new(context.shell.region.clone());
+    Report { shell, ..context.report(Action::Status) }.of_restore(record, restore, state)
+}
+
+async fn publish(context: Context<'_>, status: Status, what: &str) {
     let alert = Alert {
         subject: format!("The restore of {} {what}", status.cluster),
         text: status.text,

@@ -9,11 +9,6 @@ use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, Lack};
 use etcd_backup_core::state_store::Deletion;
 
-/// The command that applies a plan, or resumes its restore.
-pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
-    Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell)
-}
-
 /// The steps after a plan that can be applied.
 pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> {
     if let ClusterState::Deleted(deletion) = state {
@@ -33,7 +28,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<String> 
     steps.push("Pause kops and Terraform until the restore has ended.".to_owned());
     steps.push(format!(
         "Apply this plan within an hour. All changes since the backup are lost:\n{}",
-        apply(plan, shell)
+        Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell)
     ));
     steps
 }
@@ -84,7 +79,7 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
     let mut steps = vec![format!("Until it is done, {NO_KOPS}.")];
     if restore.problem.is_some() {
-        let resume = apply(&restore.plan, shell);
+        let resume = shell.resume(restore.plan.cluster(), restore.id());
         steps.push(format!("Solve the problem within two hours. Then resume the restore:\n{resume}"));
     }
     let may_have_newer_data = match restore.stage {

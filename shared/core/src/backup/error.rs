@@ -8,7 +8,7 @@ use super::Unusable;
 use super::selector::{Request, Selector};
 use super::warning::Doubtful;
 use crate::cluster::SnapshotState::{Archived, Completed, Pending};
-use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification};
+use crate::cluster::tags::{CLUSTER, Tags};
 use crate::cluster::{Snapshot, create_tags};
 use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, more, sanitize, utc};
@@ -119,13 +119,8 @@ impl BackupError {
                 create_tags(shell, [id], &Tags::from([(CLUSTER.to_owned(), cluster.to_string())]))
             ),
             Self::SnapshotOfOtherCluster(id) => format!(
-                "backup: {id} belongs to another cluster. To use its data, copy it, and try again with the id of the \
-                 copy:\n{}",
-                shell
-                    .aws("ec2 copy-snapshot")
-                    .option("--source-region", &shell.region)
-                    .option("--source-snapshot-id", id)
-                    .option("--tag-specifications", cluster_tag_specification(cluster))
+                "backup: {id} belongs to another cluster. To see the backups of {cluster}:\n{}",
+                shell.etcd_backup("list", cluster)
             ),
             Self::NoRollback(id) => format!(
                 "The restore {id} can't be rolled back, because it has taken no snapshots of old volumes. To see all \

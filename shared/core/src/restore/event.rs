@@ -151,7 +151,7 @@ impl Event {
         Request { cluster: &self.cluster, selector: self.selector(), command: plan.words(), shell }
     }
 
-    /// The command that does what this event asks for.
+    /// The command that does what this event asks for. It asks before it restores.
     pub fn command(&self, shell: &Shell) -> ShellCommand {
         shell.with_place(self.words())
     }
@@ -174,7 +174,6 @@ impl Event {
             .optional("--id", self.restore_id.as_ref())
             .flag("--all", self.all)
             .flag("--dry-run", self.action == Action::Plan)
-            .flag("--yes", self.action == Action::Restore && self.restore_id.is_some())
     }
 
     /// Whether it asks for the newest backup, and not for a certain one.

@@ -45,12 +45,14 @@ impl Duplicate {
         match self {
             Self::Second { id, key, tags, node } => {
                 let mut command = delete_tags(shell, [id], tags);
+                let mut also = String::new();
                 if let Some(node) = node {
+                    also = format!(" terminates the control-plane node {node},");
                     command = command.and(shell.terminate([node]));
                 }
                 format!(
-                    "{id}: a second volume of {key}. This command removes the tags by which the cluster finds it, and \
-                     deletes no data:\n{command}"
+                    "{id}: a second volume of {key}. This command removes the tags by which the cluster finds it,\
+                     {also} and deletes no data:\n{command}"
                 )
             }
             Self::Mistagged(id, Some(wrong)) => format!("{id}: {}. {}", wrong.problem(), wrong.next_step(id, shell)),

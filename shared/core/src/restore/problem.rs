@@ -240,7 +240,7 @@ impl Problem {
             ),
             Self::RestoreNotFound(id) => format!(
                 "{cluster} has no restore or plan {id}. Only the last {ENTRIES_MAX} restores and plans are kept. To \
-                 see the latest:\n{}",
+                 see the latest restore:\n{}",
                 shell.etcd_backup("status", cluster)
             ),
             Self::NeverRestored => format!(
@@ -254,7 +254,7 @@ impl Problem {
                 "The restore {id} can't be cancelled any more, because it has begun to replace the control-plane \
                  nodes. {}",
                 if *is_paused {
-                    format!("It is paused. Resume it:\n{}", Event::with_id(Action::Restore, cluster, id).command(shell))
+                    format!("It is paused. Resume it:\n{}", shell.resume(cluster, id))
                 } else {
                     format!("Let it finish. To see how far it is:\n{}", shell.etcd_backup("status", cluster))
                 }
