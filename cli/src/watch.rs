@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use etcd_backup_core::advice::advice;
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::format::NO_KOPS;
 use etcd_backup_core::restore::{Action, Event, Stage, Status};
 use jiff::{SignedDuration, Timestamp};
@@ -16,6 +16,8 @@ use crate::error::{Exit, Failure};
 pub const ASK_EVERY: Duration = Duration::from_secs(3);
 /// A question that has no response after this time is asked again.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+/// After Ctrl-C, nobody wants to wait longer than this for the status.
+const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How often in a row an event is sent if its response is lost.
 const ATTEMPTS_MAX: usize = 4;
 /// An invocation that resumes a restore removes its old problem within this time.
@@ -83,7 +85,7 @@ pub async fn until_over(first: &Status, client: &Client<'_>) -> Result<Status, F
             Ok(Ok(status)) => status,
             Ok(Err(failure)) if !std::mem::replace(&mut is_failing, true) => {
                 let text = "The status is unknown for now, and is asked for again";
-                client.ui.note(&format!("{text}: {}", failure.message.beginning()));
+                client.ui.note(&format!("{text}: {}", failure.message));
                 continue;
             }
             _ => continue,
@@ -111,37 +113,47 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
         event.action = action;
         event.command(&client.shell())
     };
-    let [drill, status, restore] = [Action::Drill, Action::Status, Action::Restore].map(command);
-    let resume = advice!("To resume it within two hours:").command(restore).topic("lost-cluster");
-    let text = match (watched.action, client.is_local()) {
-        (Action::Drill, false) => "The drill continues in AWS, and deletes what it has created.".to_owned(),
+    let [drill, status, restore, cancel] =
+        [Action::Drill, Action::Status, Action::Restore, Action::Cancel].map(command);
+    let to_resume = |command| advice!("To resume it within two hours:").command(command).topic("lost-cluster");
+    let text: Advice = match (watched.action, client.is_local()) {
+        (Action::Drill, false) => "The drill continues in AWS, and deletes what it has created.".into(),
         (Action::Drill, true) => {
-            format!(
-                "A drill doesn't touch the cluster. This finishes the drill, and deletes what it has created:\n{drill}"
-            )
+            advice!("A drill doesn't touch the cluster. This finishes the drill, and deletes what it has created:")
+                .command(drill)
         }
         (_, false) => {
-            format!("This has only ended the watching. The restore continues in AWS. To see how far it is:\n{status}")
+            let last = timeout(LAST_ANSWER_WITHIN, client.send::<Status>(&watched)).await;
+            let offer = match last.ok().and_then(Result::ok).map(|last| last.stage) {
+                Some(Stage::CreatingVolumes) => advice!("To cancel it before it changes the cluster:").command(cancel),
+                Some(Stage::Planned) | None => {
+                    advice!("When that shows that it creates volumes, you can cancel it:").command(cancel)
+                }
+                Some(_) => Advice::default(),
+            };
+            advice!("The restore continues in AWS. To see how far it is:").command(status).then(offer)
         }
         (_, true) => match client.pause(&watched).await {
             Ok(last) => {
                 let state = last.cluster_state_text.unwrap_or_default();
+                let resume = to_resume(client.shell().resume(&last.cluster, &last.restore_id));
                 match last.stage {
-                    Stage::Planned => format!("The restore has not begun. {state}"),
-                    Stage::CreatingVolumes => format!("The restore is paused. {state} {resume}"),
-                    Stage::ReplacingControlPlane | Stage::StartingEtcd => format!(
-                        "The restore is paused. {state} Until it is done, the API server may be down, and {NO_KOPS}. \
-                         {resume}"
-                    ),
-                    _ => format!("The restore has ended. {state} To see how:\n{status}"),
+                    Stage::Planned => advice!("The restore has not begun. {state}"),
+                    Stage::CreatingVolumes => {
+                        advice!("The restore is paused. {state}").and(resume).then("To cancel it:").command(cancel)
+                    }
+                    Stage::ReplacingControlPlane | Stage::StartingEtcd => advice!(
+                        "The restore is paused. {state} Until it is done, the API server may be down, and {NO_KOPS}."
+                    )
+                    .and(resume),
+                    _ => advice!("The restore has ended. {state} To see how:").command(status),
                 }
             }
-            Err(failure) => format!(
-                "It is unknown how far the restore is, and the cluster may be down: {}\nUntil it is done, {NO_KOPS}. \
-                 {resume}",
-                failure.message.beginning()
-            ),
+            Err(failure) => advice!("It is unknown how far the restore is, and the cluster may be down:")
+                .and(failure.message)
+                .then(format!("Until it is done, {NO_KOPS}."))
+                .and(to_resume(restore)),
         },
     };
-    client.ui.interrupted(&text);
+    client.ui.interrupted(&text.to_string());
 }

@@ -52,7 +52,7 @@ fn member_and_zone(text: &str) -> Result<(String, String), &'static str> {
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let ui = client.ui;
-    client.if_interrupted.set("No restore has begun.");
+    client.if_interrupted.set("This command has changed nothing.");
     if let Some(at) = arguments.at {
         let time = with_age(at, Timestamp::now());
         ui.note(&format!("Looking for the state of {time}."));
@@ -81,6 +81,9 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     }
     if only_shows {
         ui.status(&offered);
+        if arguments.id.is_some() && !arguments.dry_run {
+            ui.note("\nNothing was done, because there is no terminal to ask you. In a script, add --yes.");
+        }
         return Ok(Exit::Success);
     }
 

@@ -57,10 +57,10 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         let with_drill = !is_off && is_drill_due(remembered, context.settings, now);
         let span = log::about(Some(cluster), None);
         if has_time && is_run_due(remembered, volumes, with_drill, context.settings, now) {
-            daily_run(context, cluster, remembered, with_drill).map(log_failure).instrument(span).await;
+            Box::pin(daily_run(context, cluster, remembered, with_drill)).map(log_failure).instrument(span).await;
             is_first_work = false;
         } else if has_time && !is_off && is_review_due(remembered, now) {
-            review_check(context, cluster, remembered, volumes).map(log_failure).instrument(span).await;
+            Box::pin(review_check(context, cluster, remembered, volumes)).map(log_failure).instrument(span).await;
             is_first_work = false;
         }
     }

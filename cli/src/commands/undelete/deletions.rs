@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use etcd_backup_backups::timeline::Timeline;
-use etcd_backup_core::advice::Advice;
 use etcd_backup_core::format::{count, list, sanitize, short_list};
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::undelete::{Deletion, OtherVersion, Reason};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
-use super::advice::{Advice, NAMES_MAX, under};
 use super::objects::{AtEnd, Place};
+use super::report::{NAMES_MAX, Report, under};
 
 /// Deletions within this time share a line.
 const TOGETHER: SignedDuration = SignedDuration::from_secs(60);
@@ -28,7 +27,7 @@ pub struct Listed<'a> {
     reason: Option<&'a Reason>,
 }
 
-impl Advice<'_> {
+impl Report<'_> {
     /// The deleted objects, except those that Kubernetes brings back. One state has none.
     pub fn listed(&self) -> Vec<Listed<'_>> {
         let offers = self.found.offers.iter().chain(&self.found.later).map(|one| (one.key, (&one.kind, None)));

@@ -10,14 +10,9 @@ use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, Lack};
 use etcd_backup_core::state_store::Deletion;
 
-/// The command that applies a plan, or resumes its restore.
-pub fn apply(plan: &Plan, shell: &Shell) -> ShellCommand {
-    Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell)
-}
-
-/// A sentence with that command. Beside a question that does the same, a person would hesitate between the two.
-fn offer_to_apply(sentence: &str, plan: &Plan, shell: &Shell) -> Advice {
-    if shell.will_apply { advice!("{sentence}.") } else { advice!("{sentence}:").command(apply(plan, shell)) }
+/// A sentence, and the command that applies a plan or resumes a restore, unless the caller is about to do that.
+fn offer_to_apply(sentence: &str, command: ShellCommand, shell: &Shell) -> Advice {
+    if shell.will_apply { advice!("{sentence}.") } else { advice!("{sentence}:").command(command) }
 }
 
 /// The steps after a plan that can be applied.
@@ -37,7 +32,8 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         );
     }
     steps.push("Pause kops and Terraform until the restore has ended.".into());
-    steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", plan, shell));
+    let apply = Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell);
+    steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", apply, shell));
     steps
 }
 
@@ -89,7 +85,8 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
     let mut steps = vec![advice!("Until it is done, {NO_KOPS}.")];
     if restore.problem.is_some() {
-        steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", &restore.plan, shell));
+        let resume = shell.resume(restore.plan.cluster(), restore.id());
+        steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", resume, shell));
     }
     let may_have_newer_data = match restore.stage {
         Stage::CreatingVolumes => matches!(state, Some(ClusterState::InUse { .. })),

@@ -9,7 +9,7 @@ use super::selector::{Request, Selector};
 use super::warning::Doubtful;
 use crate::advice::{Advice, advice};
 use crate::cluster::SnapshotState::{Archived, Completed, Pending};
-use crate::cluster::tags::{CLUSTER, Tags, cluster_tag_specification};
+use crate::cluster::tags::{CLUSTER, Tags};
 use crate::cluster::{Snapshot, create_tags};
 use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, sanitize, utc};
@@ -127,17 +127,10 @@ impl BackupError {
                 advice!("backup: {id} may only be read if a tag names its cluster. Add the tag, and try again:")
                     .command(create_tags(shell, [id], &Tags::from([(CLUSTER.to_owned(), cluster.to_string())])))
             }
-            Self::SnapshotOfOtherCluster(id) => advice!(
-                "backup: {id} belongs to another cluster. To use its data, copy it, and try again with the id of the \
-                 copy:"
-            )
-            .command(
-                shell
-                    .aws("ec2 copy-snapshot")
-                    .option("--source-region", &shell.region)
-                    .option("--source-snapshot-id", id)
-                    .option("--tag-specifications", cluster_tag_specification(cluster)),
-            ),
+            Self::SnapshotOfOtherCluster(id) => {
+                advice!("backup: {id} belongs to another cluster. To see the backups of {cluster}:")
+                    .command(shell.etcd_backup("list", cluster))
+            }
             Self::NoRollback(id) => advice!(
                 "The restore {id} can't be rolled back, because it has taken no snapshots of old volumes. To see all \
                  backups:"

@@ -156,7 +156,7 @@ impl Event {
         Request { cluster: &self.cluster, selector: self.selector(), command: plan.words(), shell }
     }
 
-    /// The command that does what this event asks for.
+    /// The command that does what this event asks for. It asks before it restores.
     pub fn command(&self, shell: &Shell) -> ShellCommand {
         shell.with_place(self.words())
     }
@@ -179,10 +179,9 @@ impl Event {
             .optional("--file", file)
             .flag("--copy", copy)
             .optional("--kms-key", kms_key_id)
-            .optional("--id", restore_id.as_ref())
+            .optional("--id", restore_id)
             .flag("--all", all)
             .flag("--dry-run", action == Action::Plan)
-            .flag("--yes", action == Action::Restore && restore_id.is_some())
     }
 
     /// Whether it asks for the newest backup, and not for a certain one.

@@ -188,9 +188,9 @@ impl Problem {
             Self::TooFewCopies(keys) => advice!(
                 "There is no snapshot of {}{}, so etcd can't start from copies. To see the backups:",
                 list(keys),
-                if event.at.is_some() { " from before that time" } else { "" },
-                shell.etcd_backup("list", cluster)
-            ),
+                if event.at.is_some() { " from before that time" } else { "" }
+            )
+            .command(shell.etcd_backup("list", cluster)),
             Self::NothingToLock(snapshots) => advice!("The latest daily run has left no good snapshot:\n{snapshots}"),
             Self::EtcdVersionUnknown => {
                 "It is unknown which version of etcd the control-plane nodes run. Name kops's state store with \
@@ -249,7 +249,7 @@ impl Problem {
             .command(event.command(shell)),
             Self::RestoreNotFound(id) => advice!(
                 "{cluster} has no restore or plan {id}. Only the last {ENTRIES_MAX} restores and plans are kept. To \
-                 see the latest:"
+                 see the latest restore:"
             )
             .command(shell.etcd_backup("status", cluster)),
             Self::NeverRestored => advice!(
@@ -264,7 +264,7 @@ impl Problem {
                  nodes."
             )
             .and(if *is_paused {
-                advice!("It is paused. Resume it:").command(Event::with_id(Action::Restore, cluster, id).command(shell))
+                advice!("It is paused. Resume it:").command(shell.resume(cluster, id))
             } else {
                 advice!("Let it finish. To see how far it is:").command(shell.etcd_backup("status", cluster))
             }),
