@@ -26,7 +26,7 @@ use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use self::decide::{Decision, Facts, Item, Reason, Refusal, Request, Resource, decide};
+use self::decide::{Decision, Facts, Item, PruneReason, Refusal, Request, Resource, decide};
 use crate::args::ClusterArgs;
 use crate::client::{Client, Function};
 use crate::error::{Exit, Failure};
@@ -93,7 +93,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         before: arguments.older_than.as_ref().map(|age| age.since),
         is_deleted: arguments.deleted,
     };
-    let plan = client.during("Reading the backups", look(&request, &arguments, client)).await?;
+    let plan = client.during("Reading the backups", make_plan(&request, &arguments, client)).await?;
     let mut text = plan.text(cluster);
     let again = arguments.command(arguments.deleted, &client.local_shell());
     if plan.delete.is_empty() || arguments.dry_run || !arguments.yes && !ui.can_ask() {
@@ -110,7 +110,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     if !arguments.yes {
         ui.confirm("To delete them", cluster).await?;
     }
-    let fresh = client.during("Looking at the cluster again", look(&request, &arguments, client)).await?;
+    let fresh = client.during("Looking at the cluster again", make_plan(&request, &arguments, client)).await?;
     if (&fresh.delete, &fresh.etcd_volumes) != (&plan.delete, &plan.etcd_volumes) {
         let message =
             advice!("Nothing was deleted, because the cluster has changed meanwhile. Try again:").command(again);
@@ -132,7 +132,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
 }
 
 /// Reads the cluster, and as many backups as the decision asks for.
-async fn look(request: &Request, arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failure> {
+async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>) -> Result<Plan, Failure> {
     let (aws, cluster) = (&client.aws, &arguments.of.cluster);
     let (plan, shell) = (Event::new(Action::Plan, cluster), client.local_shell());
     let failure = |error: BackupError| Failure::from(error.error(&plan.request(&shell)));
@@ -291,7 +291,7 @@ impl Plan {
                      keys in them, it may never come back."
                 .to_owned(),
         };
-        if self.delete.iter().any(|item| matches!(item.reason, Reason::Replaced | Reason::Rollback)) {
+        if self.delete.iter().any(|item| matches!(item.reason, PruneReason::Replaced | PruneReason::Rollback)) {
             text += "\nThe rollback ends for the restores that have replaced these volumes.";
         }
         text
@@ -319,9 +319,9 @@ impl Plan {
 /// A row for each reason. The few snapshots that are kept as an exception are named.
 fn rows(label: &str, items: &[Item]) -> Vec<Vec<String>> {
     let by_reason = items.iter().map(|item| (item.reason, &item.id)).into_group_map();
-    let row = |(index, (reason, ids)): (usize, (Reason, Vec<&Resource>))| {
+    let row = |(index, (reason, ids)): (usize, (PruneReason, Vec<&Resource>))| {
         let why = match reason {
-            Reason::OtherCluster | Reason::NewestRoot => format!("{reason}: {}", short_list(&ids, 3)),
+            PruneReason::OtherCluster | PruneReason::NewestRoot => format!("{reason}: {}", short_list(&ids, 3)),
             _ => reason.to_string(),
         };
         vec![format!("  {}", if index == 0 { label } else { "" }), amount(ids), why]

@@ -41,13 +41,13 @@ const FINDINGS_MAX: usize = 50;
 const RUNS_MAX: i32 = 40;
 
 /// How a cell of the calendar looks: its CSS class, its sign and its meaning.
-type Look = (&'static str, &'static str, &'static str);
-const READ: Look = ("good", "✓✓", "good backup");
-const SNAPSHOT: Look = ("good", "✓", "snapshot");
-const PENDING: Look = ("pending", "…", "snapshot in progress");
-const DAMAGED: Look = ("bad", "✗", "damaged backup");
-const MISSING: Look = ("warning", "!", "snapshot missing");
-const NONE: Look = ("soft", "·", "none expected");
+type CellStyle = (&'static str, &'static str, &'static str);
+const READ: CellStyle = ("good", "✓✓", "good backup");
+const SNAPSHOT: CellStyle = ("good", "✓", "snapshot");
+const PENDING: CellStyle = ("pending", "…", "snapshot in progress");
+const DAMAGED: CellStyle = ("bad", "✗", "damaged backup");
+const MISSING: CellStyle = ("warning", "!", "snapshot missing");
+const NONE: CellStyle = ("soft", "·", "none expected");
 
 pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
     let findings = &results.findings;
@@ -209,7 +209,7 @@ fn cell(
     let read = of_run.clone().find(|one| cluster.verification_of(one).is_some());
     let snapshot = read.or_else(|| of_run.find(|found| found.schedule() != Some(HOURLY_SCHEDULE_NAME)));
     let without = if is_missing { MISSING } else { NONE };
-    let (class, sign, meaning) = snapshot.map_or(without, |snapshot| look(cluster, snapshot));
+    let (class, sign, meaning) = snapshot.map_or(without, |snapshot| cell_style(cluster, snapshot));
     let title = match snapshot {
         Some(snapshot) => format!("{}: {}, {meaning}", utc(snapshot.started), snapshot.id),
         None => format!("{}: {meaning}", utc(run)),
@@ -217,7 +217,7 @@ fn cell(
     html! { td class={ "cell " (class) } title=(title) { (sign) } }
 }
 
-fn look(cluster: &AuditedCluster, snapshot: &Snapshot) -> Look {
+fn cell_style(cluster: &AuditedCluster, snapshot: &Snapshot) -> CellStyle {
     match (snapshot.state, cluster.verification_of(snapshot)) {
         (SnapshotState::Pending, _) => PENDING,
         (_, Some(Verification::Damaged(_))) => DAMAGED,

@@ -8,7 +8,7 @@ use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
 use etcd_backup_core::restore::{Check, Restore, Stage};
-use etcd_backup_core::state::{ClusterState, Lack};
+use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, StateStore};
 use etcd_backup_records::Remembered;
 use itertools::{Itertools, chain};
@@ -92,7 +92,7 @@ impl<'a> AuditedCluster<'a> {
     fn maybe_good(&self, mut backups: Vec<Backup>, now: Timestamp) -> Vec<Backup> {
         let distrusts_kops = self.damaged_by_kops().is_some();
         let stays_blank = |id: &VolumeId| {
-            let mut blank = self.health.all_members().filter(|member| member.lack == Some(Lack::Blank));
+            let mut blank = self.health.all_members().filter(|member| member.lack == Some(VolumeFault::Blank));
             blank.any(|member| member.volume.as_ref() == Some(id)) && self.health.needs_restore(&MAIN.into())
         };
         backups.retain(|backup| match (self.verification(&backup.id), &backup.source) {

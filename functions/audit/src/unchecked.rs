@@ -7,7 +7,7 @@ use etcd_backup_core::format::short_list;
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
-use etcd_backup_core::state::{ClusterState, Lack};
+use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store;
 use itertools::Itertools;
 
@@ -58,7 +58,7 @@ fn doubt_of_member(name: &ClusterName, member: &Member) -> Option<String> {
         (Filling::Unproven, _) => {
             Some(format!("{key} of {name} has a new volume, and no backup shows yet that it has data."))
         }
-        (_, Some(lack @ Lack::Detached)) if key.is_main() => Some(format!("{key} of {name} {lack}.")),
+        (_, Some(lack @ VolumeFault::Detached)) if key.is_main() => Some(format!("{key} of {name} {lack}.")),
         _ => None,
     }
 }

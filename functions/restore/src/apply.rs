@@ -17,7 +17,7 @@ use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{Catalog, OpenBackup};
 use etcd_backup_core::cluster::{Snapshot, Volume, by_member};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Action, Outdated, Plan, Problem, Reason, Record, Restore};
+use etcd_backup_core::restore::{Action, CancelReason, Outdated, Plan, Problem, Record, Restore};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 
@@ -208,7 +208,7 @@ pub async fn cancel(
             return Err(Problem::TooLateToCancel { id: id.clone(), is_paused });
         }
         restore.problem = None;
-        restore.cancel(Reason::Asked, now);
+        restore.cancel(CancelReason::Asked, now);
         if context.records.save(&mut record).await? {
             break;
         }

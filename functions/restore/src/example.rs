@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER, Tags};
 use etcd_backup_core::cluster::{
     Attachment, ControlPlaneGroup, ControlPlaneNode, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
-use etcd_backup_core::restore::{Action, Data, Drift, Event};
+use etcd_backup_core::restore::{Action, DataToWrite, Drift, Event};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{BACKUP, BackupStore, CREATED, S3Prefix, SPEC, Spec};
 use jiff::Timestamp;
@@ -153,7 +153,7 @@ pub fn situation<'a>(event: &'a Event, settings: &'a Settings, inventory: Invent
         ..BackupMetadata::default()
     };
     let backup = Backup::of_snapshot(&snapshot("snap-main-a", Tags::new()));
-    let data = Data { metadata, etcd_version: "3.6.5".into(), drift: Drift::default() };
+    let data = DataToWrite { metadata, etcd_version: "3.6.5".into(), drift: Drift::default() };
     let key_arns = [("alias/etcd".into(), "arn:key/etcd".into())].into();
     Situation {
         event,

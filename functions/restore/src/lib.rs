@@ -31,8 +31,8 @@ use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Action, BackupList, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated, Problem, Reason, Record,
-    Restore, Stage, Status, TakenSnapshot, Warning,
+    Action, BackupList, CancelReason, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated, Problem,
+    Record, Restore, Stage, Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -115,7 +115,7 @@ impl<'a> Context<'a> {
     }
 
     /// Looks in which state a cluster is now. The inventory has only its volumes.
-    async fn look(self, cluster: &ClusterName) -> (ClusterState, Inventory) {
+    async fn current_state(self, cluster: &ClusterName) -> (ClusterState, Inventory) {
         let began = Timestamp::now();
         let mut listed = Catalog::new(self.aws, self.settings, cluster).await;
         // The computer has slept meanwhile.
@@ -321,7 +321,7 @@ async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     if restores.find(id).is_some() {
         status_in(context, event, &restores, id).await
     } else if let Some(plan) = plans.find(id) {
-        let (state, inventory) = context.look(cluster).await;
+        let (state, inventory) = context.current_state(cluster).await;
         let outdated = apply::check_current(plan, &restores, now).err().or_else(|| match state {
             // The volumes weren't read, or the steps for a deleted cluster come first.
             ClusterState::Unknown(Uncertainty::Aws(_)) | ClusterState::Deleted(_) => None,
@@ -346,7 +346,7 @@ async fn status_in(
     if restore.is_running() && !is_idle && !report.is_paused(record, &restore) {
         return Ok(report.of_restore(record, &restore, None));
     }
-    let (state, inventory) = context.look(&event.cluster).await;
+    let (state, inventory) = context.current_state(&event.cluster).await;
     if is_idle {
         foresee_end(&mut restore, &inventory, &state, report.now);
     }
@@ -369,7 +369,7 @@ fn foresee_end(restore: &mut Restore, inventory: &Inventory, state: &ClusterStat
         // It is shown as paused, because somebody must resume it for that step.
         IdleEnd::DoneAfter(_) => restore.problem = None,
         IdleEnd::Cancelled => {
-            restore.cancel(Reason::Idle, now);
+            restore.cancel(CancelReason::Idle, now);
             restore.end(Leftovers::default(), None, now);
         }
     }

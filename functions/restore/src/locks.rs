@@ -10,7 +10,7 @@ use etcd_backup_core::dlm::{SCHEDULE_NAME, STARTED_WITHIN};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
-use etcd_backup_core::restore::{Kept, Problem};
+use etcd_backup_core::restore::{LongLock, Problem};
 use jiff::Timestamp;
 
 use self::decide::{LockStep, Lockable};
@@ -19,7 +19,11 @@ use crate::Context;
 /// Locks the snapshot that is due, if any. Returns it if it is the last good one before a loss.
 ///
 /// `kept` is the last one that was.
-pub async fn lock(context: Context<'_>, cluster: &ClusterName, kept: Option<&Kept>) -> Result<Option<Kept>, Problem> {
+pub async fn lock(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    kept: Option<&LongLock>,
+) -> Result<Option<LongLock>, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
         return Ok(None);
     };
@@ -53,7 +57,7 @@ pub async fn lock(context: Context<'_>, cluster: &ClusterName, kept: Option<&Kep
             mode,
             now: Timestamp::now(),
         };
-        let keep = |snapshot| Kept { snapshot, at: Timestamp::now() };
+        let keep = |snapshot| LongLock { snapshot, at: Timestamp::now() };
         match lockable.next_step() {
             LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;

@@ -18,7 +18,7 @@ use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, Data, Event, Plan, Problem, Warning};
+use etcd_backup_core::restore::{Check, DataToWrite, Event, Plan, Problem, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{SPEC, Spec, version};
 use itertools::Itertools;
@@ -152,7 +152,7 @@ async fn read_source(
         None => choose(catalog, &event.selector()).await?,
     };
     catalog.check_room(&opened).await?;
-    let data = Data {
+    let data = DataToWrite {
         metadata: opened.metadata.clone(),
         etcd_version: etcd_version(aws, catalog).await?,
         drift: drift(aws, &event.cluster, &opened.contents, opened.metadata.data_at).await?,

@@ -14,7 +14,7 @@ use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Unusable, Verificat
 use crate::cluster::tags::{Membership, REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
 use crate::cluster::{Cluster, ControlPlaneNode, Volume, VolumeState, by_member, has_etcd_tag, is_quorum};
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
-use crate::state::{ClusterState, Lack, Uncertainty};
+use crate::state::{ClusterState, Uncertainty, VolumeFault};
 use crate::state_store::{Deletion, StateStore};
 
 /// A control-plane node needs at least this time to attach a blank volume, and etcd to fill it.
@@ -56,7 +56,7 @@ pub struct Member {
     /// Its volume. If it has several, this is the one that lacks the least.
     pub volume: Option<VolumeId>,
     /// Why etcd can't run on that volume.
-    pub lack: Option<Lack>,
+    pub lack: Option<VolumeFault>,
     /// Whether it has a volume, but none with an etcd tag. A running etcd goes on, but a new node won't find it.
     pub is_untagged: bool,
     pub filling: Filling,
@@ -78,7 +78,7 @@ pub enum Filling {
 impl Member {
     /// Whether it has a volume with data, attached or not.
     pub fn has_data(&self) -> bool {
-        self.lack.is_none_or(|lack| lack == Lack::Detached)
+        self.lack.is_none_or(|lack| lack == VolumeFault::Detached)
     }
 
     fn has_tagged_volume(&self) -> bool {
@@ -229,7 +229,7 @@ impl<'a> Observation<'a> {
             let best = own.iter().map(|volume| (self.lack(&key, volume, &all), &volume.id)).min();
             Member {
                 volume: best.map(|(_, id)| id.clone()),
-                lack: best.map_or(Some(Lack::NoVolume), |(lack, _)| lack),
+                lack: best.map_or(Some(VolumeFault::NoVolume), |(lack, _)| lack),
                 is_untagged: !own.is_empty() && !own.iter().any(|volume| has_etcd_tag(&volume.tags)),
                 filling: match own[..] {
                     [only] => self.filling(&key, only, &all),
@@ -258,13 +258,13 @@ impl<'a> Observation<'a> {
     }
 
     /// Why etcd can't run on a member's volume, if anything shows that. `all` are the volumes of its etcd cluster.
-    fn lack(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Option<Lack> {
+    fn lack(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Option<VolumeFault> {
         if volume.state == VolumeState::Error {
-            Some(Lack::Failed)
+            Some(VolumeFault::Failed)
         } else if self.is_blank(key, volume, all) {
-            Some(Lack::Blank)
+            Some(VolumeFault::Blank)
         } else if volume.attachment.is_none() {
-            Some(Lack::Detached)
+            Some(VolumeFault::Detached)
         } else {
             None
         }
@@ -369,7 +369,7 @@ impl<'a> Observation<'a> {
     /// etcd fills a volume from the other members, so that only works for one after the other. kops's backups would
     /// show it.
     fn maybe_filled(&self, main: &[Member]) -> BTreeSet<VolumeId> {
-        let blank = main.iter().filter(|member| member.lack == Some(Lack::Blank));
+        let blank = main.iter().filter(|member| member.lack == Some(VolumeFault::Blank));
         let volumes =
             blank.filter_map(|member| self.volumes.iter().find(|one| Some(&one.id) == member.volume.as_ref()));
         let is_unread =

@@ -20,10 +20,10 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use self::check::{Check, DailyRun, Kept};
+pub use self::check::{Check, DailyRun, LongLock};
 pub use self::event::{Action, Event};
 pub use self::obstacle::{Duplicate, Obstacle};
-pub use self::plan::{Data, Drift, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
+pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
 pub use self::problem::{Outdated, Problem};
 pub use self::record::{ENTRIES_MAX, Record, fits};
 pub use self::response::{
@@ -64,7 +64,7 @@ pub struct Restore {
     /// Whether it has ever begun to replace the control-plane nodes.
     pub has_touched_cluster: bool,
     /// Why and when it was cancelled. It is only over when it has deleted what it has created.
-    pub cancelled: Option<(Reason, Timestamp)>,
+    pub cancelled: Option<(CancelReason, Timestamp)>,
     /// What a person must solve before it can resume.
     pub problem: Option<Problem>,
     /// Since when AWS answers with a temporary error, and the latest one.
@@ -97,7 +97,7 @@ pub struct Restore {
 
 /// Why a restore was cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum CancelReason {
     /// A person has asked for it.
     Asked,
     /// It has made no progress for two hours.
@@ -213,7 +213,7 @@ impl Restore {
     }
 
     /// Cancels it. Unless it has touched the cluster, its next steps delete what it has created.
-    pub fn cancel(&mut self, reason: Reason, now: Timestamp) {
+    pub fn cancel(&mut self, reason: CancelReason, now: Timestamp) {
         self.cancelled.get_or_insert((reason, now));
         if self.has_touched_cluster {
             self.begin_stage(Stage::Cancelled, now);
@@ -251,7 +251,7 @@ impl Restore {
             self.warnings.push(Warning::NotDeleted(left, error));
         }
         match self.cancelled {
-            Some((Reason::DrillPassed, _)) => self.begin_stage(Stage::Done, now),
+            Some((CancelReason::DrillPassed, _)) => self.begin_stage(Stage::Done, now),
             _ => self.begin_stage(Stage::Cancelled, now),
         }
     }
@@ -268,7 +268,7 @@ impl Restore {
 
     /// Whether a drill has passed or failed. One that somebody has cancelled shows nothing.
     pub fn is_conclusive(&self) -> bool {
-        !self.is_unfinished() && !matches!(self.cancelled, Some((Reason::Asked, _)))
+        !self.is_unfinished() && !matches!(self.cancelled, Some((CancelReason::Asked, _)))
     }
 
     /// Whether it has ended without deleting all that it has created.
@@ -305,7 +305,7 @@ impl Restore {
     /// How long a drill has taken until all volumes were available. `None` unless it has passed.
     pub fn drill_seconds(&self) -> Option<i64> {
         let (reason, at) = self.cancelled?;
-        (reason == Reason::DrillPassed).then(|| at.duration_since(self.plan.began_at).as_secs())
+        (reason == CancelReason::DrillPassed).then(|| at.duration_since(self.plan.began_at).as_secs())
     }
 
     /// The volumes that it replaces.

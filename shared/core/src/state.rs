@@ -21,7 +21,7 @@ pub enum ClusterState {
         backed_up_at: Option<Timestamp>,
     },
     /// Volumes are left, but at least half of the members lack one that etcd can run on.
-    NoQuorum(BTreeMap<MemberKey, Lack>),
+    NoQuorum(BTreeMap<MemberKey, VolumeFault>),
     /// No volume is left, but control-plane nodes would start on new ones.
     Lost,
     /// Neither a volume nor an autoscaling group of control-plane nodes is left, as after `kops delete cluster`.
@@ -36,7 +36,7 @@ pub enum ClusterState {
 
 /// Why etcd can't run on a member's volume, the mildest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
-pub enum Lack {
+pub enum VolumeFault {
     #[strum(to_string = "has a volume that isn't attached")]
     Detached,
     #[strum(to_string = "has a new volume that is probably blank")]

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 pub use self::deleted::{Deleted, Deletion, OtherVersion, is_being_deleted, watches};
 use self::old_definition::is_old_definition;
-pub use self::rules::{Reason, Volume, needs_service};
+pub use self::rules::{LeftOutReason, Volume, needs_service};
 use self::rules::{is_managed, is_recreated, is_written_by_the_cluster, items, order, text};
 use crate::key::Key;
 use crate::object::{Object, Unreadable, decode};
@@ -79,7 +79,7 @@ pub struct LeftOut<'a> {
     pub key: Key<'a>,
     /// For example `Secret`.
     pub kind: String,
-    pub reason: Reason,
+    pub reason: LeftOutReason,
 }
 
 impl<P> Offer<'_, P> {
@@ -162,7 +162,7 @@ pub fn select<'a, P, E>(
         match decode(&stored) {
             Ok(object) => found.add((key, kind), position, object, is_named, with_secrets, &mut related)?,
             Err(error) => {
-                let reason = Reason::Unreadable(error);
+                let reason = LeftOutReason::Unreadable(error);
                 found.left_out.push(LeftOut { key, kind, reason });
             }
         }
@@ -212,7 +212,7 @@ impl<'a, P> Found<'a, P> {
                 kind,
                 position,
                 volume: volume.map(Box::new),
-                remark: converted.or(advice.first().map(Reason::to_string)),
+                remark: converted.or(advice.first().map(LeftOutReason::to_string)),
                 unknown_fields: object.unknown_fields,
                 applied_by: applied_by(json),
             }),

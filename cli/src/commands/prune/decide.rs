@@ -74,7 +74,7 @@ pub struct Item {
     /// When a snapshot was taken. For a volume, when it was replaced, or when it was created if it is kept.
     #[serde(skip)]
     pub at: Timestamp,
-    pub reason: Reason,
+    pub reason: PruneReason,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
@@ -89,7 +89,7 @@ pub enum Resource {
 /// Why something is deleted or kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
-pub enum Reason {
+pub enum PruneReason {
     #[strum(to_string = "taken by DLM, but their volume or schedule is gone")]
     Orphaned,
     #[strum(to_string = "replaced by a restore")]
@@ -119,7 +119,10 @@ pub enum Reason {
 
 impl Item {
     pub fn is_deleted(&self) -> bool {
-        matches!(self.reason, Reason::Orphaned | Reason::Replaced | Reason::Rollback | Reason::Written)
+        matches!(
+            self.reason,
+            PruneReason::Orphaned | PruneReason::Replaced | PruneReason::Rollback | PruneReason::Written
+        )
     }
 }
 
@@ -136,7 +139,7 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     else {
         return Decision::Refuse(Refusal::NoGoodBackup);
     };
-    keep(&mut items, Reason::NewestRoot, root_at(request.now, facts));
+    keep(&mut items, PruneReason::NewestRoot, root_at(request.now, facts));
     let data_at = present.state_at(chosen.at);
     if items.iter().any(|item| item.is_deleted() && item.at >= data_at) {
         return Decision::Refuse(Refusal::BackupTooOld(data_at));
@@ -148,9 +151,9 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
         return Decision::Read(unread.clone());
     }
     for last in last_of_other_clusters(&going, present) {
-        keep(&mut items, Reason::OtherCluster, resource(&last).into_iter().chain(root_at(last.at, facts)));
+        keep(&mut items, PruneReason::OtherCluster, resource(&last).into_iter().chain(root_at(last.at, facts)));
     }
-    keep(&mut items, Reason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
+    keep(&mut items, PruneReason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
     Decision::Prune(items)
 }
 
@@ -185,7 +188,7 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
     // When a volume stopped being needed, at the latest. The error says why its snapshots and it must stay.
     let left_at = |id: &VolumeId| {
         let replaced_at = match volumes.get(id) {
-            Some(volume) if !volume.is_retired(cluster) => return Err(Reason::InUse),
+            Some(volume) if !volume.is_retired(cluster) => return Err(PruneReason::InUse),
             Some(volume) => {
                 let successor = volumes.get(&VolumeId::from(&volume.tags[REPLACED_BY]));
                 let last_trace = || newest_snapshots.values().copied().chain([volume.created]).max();
@@ -194,17 +197,19 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
             None => None,
         };
         let at = replaced_at.max(newest_snapshots.get(id).copied());
-        at.filter(|at| *at < before).ok_or(Reason::Recent)
+        at.filter(|at| *at < before).ok_or(PruneReason::Recent)
     };
     let reason_for = |snapshot: &Snapshot| match origin(snapshot, cluster, facts.policies) {
-        None => Reason::NotOurs,
-        Some(_) if facts.locks.contains_key(&snapshot.id) => Reason::Locked,
-        Some(_) if snapshot.state == SnapshotState::Pending => Reason::Recent,
+        None => PruneReason::NotOurs,
+        Some(_) if facts.locks.contains_key(&snapshot.id) => PruneReason::Locked,
+        Some(_) if snapshot.state == SnapshotState::Pending => PruneReason::Recent,
         // No restore has finished since, so it belongs to a drill, or to a restore that runs elsewhere.
-        Some(Reason::Written) if !request.is_deleted && last_created < Some(snapshot.started) => Reason::NotOurs,
-        Some(Reason::Written) if snapshot.started >= before => Reason::Recent,
-        Some(Reason::Written) => Reason::Written,
-        Some(Reason::Orphaned) if !request.is_deleted => {
+        Some(PruneReason::Written) if !request.is_deleted && last_created < Some(snapshot.started) => {
+            PruneReason::NotOurs
+        }
+        Some(PruneReason::Written) if snapshot.started >= before => PruneReason::Recent,
+        Some(PruneReason::Written) => PruneReason::Written,
+        Some(PruneReason::Orphaned) if !request.is_deleted => {
             by_retention(snapshot, volumes.get(&snapshot.volume_id).copied(), request, facts.policies)
         }
         Some(origin) => left_at(&snapshot.volume_id).err().unwrap_or(origin),
@@ -216,30 +221,31 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
         reason: reason_for(snapshot),
     }));
     for volume in volumes.values().filter(|volume| volume.tags.contains_key(REPLACED_BY)) {
-        let (at, reason) = left_at(&volume.id).map_or_else(|why| (volume.created, why), |at| (at, Reason::Replaced));
+        let (at, reason) =
+            left_at(&volume.id).map_or_else(|why| (volume.created, why), |at| (at, PruneReason::Replaced));
         items.push(Item { id: Resource::Volume(volume.id.clone()), at, reason });
     }
-    items.sort_by_key(|item| (item.reason != Reason::Written, item.at, item.id.clone()));
+    items.sort_by_key(|item| (item.reason != PruneReason::Written, item.at, item.id.clone()));
     items
 }
 
 /// Judges a snapshot of DLM. `--older-than` can only shorten its retention if its schedule is gone.
-fn by_retention(snapshot: &Snapshot, volume: Option<&Volume>, request: &Request, policies: &Policies) -> Reason {
+fn by_retention(snapshot: &Snapshot, volume: Option<&Volume>, request: &Request, policies: &Policies) -> PruneReason {
     let Some(orphan) = policies.orphan(snapshot, volume) else {
-        return Reason::InUse;
+        return PruneReason::InUse;
     };
     let is_retained = request.now.duration_since(snapshot.started) <= orphan.retention;
     if is_retained && orphan.has_schedule {
-        Reason::Retained
+        PruneReason::Retained
     } else if request.before.map_or(is_retained, |before| snapshot.started >= before) {
-        Reason::Recent
+        PruneReason::Recent
     } else {
-        Reason::Orphaned
+        PruneReason::Orphaned
     }
 }
 
 /// Why a snapshot may be deleted one day. `None` unless our DLM policy or a restore has made it for this cluster.
-fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Option<Reason> {
+fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Option<PruneReason> {
     let tag = |key: &str| snapshot.tags.get(key).map(String::as_str);
     let owner = cluster_of(&snapshot.tags);
     if snapshot.state == SnapshotState::Archived {
@@ -247,14 +253,14 @@ fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Op
     } else if snapshot.is_copy() {
         // A written snapshot has no volume either. If it names an owner, somebody has tagged it to restore from it.
         let is_written = tag(WRITTEN_FOR) == Some(cluster.as_str()) && tag(RESTORE).is_some() && owner.is_none();
-        is_written.then_some(Reason::Written)
+        is_written.then_some(PruneReason::Written)
     } else if owner.as_ref() != Some(cluster) {
         None
     } else if tag(DLM_POLICY).is_some() {
-        policies.owns(snapshot).then_some(Reason::Orphaned)
+        policies.owns(snapshot).then_some(PruneReason::Orphaned)
     } else {
         let is_rollback = tag(RESTORE).is_some() && tag(RESTORE_MEMBER).is_some() && !has_etcd_tag(&snapshot.tags);
-        is_rollback.then_some(Reason::Rollback)
+        is_rollback.then_some(PruneReason::Rollback)
     }
 }
 
@@ -328,7 +334,7 @@ fn resource(backup: &Backup) -> Option<Resource> {
 }
 
 /// Keeps those of these resources that would be deleted.
-fn keep(items: &mut [Item], reason: Reason, ids: impl IntoIterator<Item = Resource>) {
+fn keep(items: &mut [Item], reason: PruneReason, ids: impl IntoIterator<Item = Resource>) {
     let ids = BTreeSet::from_iter(ids);
     for item in items.iter_mut().filter(|item| item.is_deleted() && ids.contains(&item.id)) {
         item.reason = reason;

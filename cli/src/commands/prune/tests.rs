@@ -15,7 +15,7 @@ use etcd_backup_core::state_store::{Deletion, Files};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
-use super::decide::{Decision, Facts, Reason, Request, decide};
+use super::decide::{Decision, Facts, PruneReason, Request, decide};
 
 const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 const MEMBER: &str = "KubernetesCluster=k8s k8s.io/etcd/main=a/a k8s.io/role/master=1";
@@ -431,7 +431,7 @@ fn the_last_good_backup_of_each_earlier_kubernetes_cluster_stays() {
         }
         let kept = |world: &World| {
             let (Decision::Prune(items), reads) = world.decide() else { panic!("{volumes}") };
-            let kept = items.iter().filter(|item| !item.is_deleted() && item.reason != Reason::InUse);
+            let kept = items.iter().filter(|item| !item.is_deleted() && item.reason != PruneReason::InUse);
             (kept.map(|item| &item.id).join(" "), reads, items.into_iter().find(|item| item.is_deleted()))
         };
         assert_eq!(kept(&world).1, expected_reads, "{volumes}");

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use etcd_backup_backups::timeline::Timeline;
 use etcd_backup_core::format::{count, list, sanitize, short_list};
 use etcd_backup_kubernetes::key::Key;
-use etcd_backup_kubernetes::undelete::{Deletion, OtherVersion, Reason};
+use etcd_backup_kubernetes::undelete::{Deletion, LeftOutReason, OtherVersion};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
@@ -24,7 +24,7 @@ pub struct Listed<'a> {
     pub at_end: AtEnd,
     deletion: &'a Deletion<Place>,
     /// `None` if it can be created again.
-    reason: Option<&'a Reason>,
+    reason: Option<&'a LeftOutReason>,
 }
 
 impl Report<'_> {
@@ -123,7 +123,7 @@ impl Report<'_> {
         let Some(deletions) = self.objects.deletions() else { return Vec::new() };
         let Timeline { from, to, .. } = deletions.timeline;
         let listed = self.listed();
-        let left_out = listed.iter().filter(|one| matches!(one.reason, Some(Reason::BeingDeleted)));
+        let left_out = listed.iter().filter(|one| matches!(one.reason, Some(LeftOutReason::BeingDeleted)));
         let since = left_out.filter_map(|one| one.deletion.began_earlier?.min(from).checked_sub(MARGIN).ok()).min();
         let command = since.map(|since| {
             self.with_place(self.arguments.command("undelete").option("--since", since).option("--until", to))

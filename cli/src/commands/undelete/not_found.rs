@@ -4,7 +4,7 @@ use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{list, sanitize};
 use etcd_backup_kubernetes::selection::Asked;
-use etcd_backup_kubernetes::undelete::{Reason, namespace_key};
+use etcd_backup_kubernetes::undelete::{LeftOutReason, namespace_key};
 use itertools::Itertools;
 use jiff::SignedDuration;
 
@@ -29,7 +29,7 @@ impl Report<'_> {
             return Some(Failure::new(ErrorKind::ObjectNotFound, self.not_found(&missing)));
         }
         let kind = match left_out(refused.first()?)?.reason {
-            Reason::Unreadable(_) => ErrorKind::ObjectUnreadable,
+            LeftOutReason::Unreadable(_) => ErrorKind::ObjectUnreadable,
             _ => ErrorKind::ObjectNotFound,
         };
         let first = format!("Nothing is printed, because {} can't be created again.", sanitize(&list(refused)));

@@ -10,7 +10,7 @@ use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::object::{Unreadable, missing_fields_note};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_kubernetes::undelete::{
-    Found, Offer, Reason, definition_key, is_name, namespace_key, needs_service, resource,
+    Found, LeftOutReason, Offer, definition_key, is_name, namespace_key, needs_service, resource,
 };
 use itertools::Itertools;
 
@@ -143,12 +143,12 @@ impl Report<'_> {
     pub fn left_out(&self) -> Vec<String> {
         let objects = self.found.left_out.iter();
         let notes = objects.clone().map(|one| match (&one.reason, self.objects.deletions()) {
-            (Reason::BeingDeleted, Some(_)) => (&one.key, &one.kind, "was being deleted already".to_owned()),
+            (LeftOutReason::BeingDeleted, Some(_)) => (&one.key, &one.kind, "was being deleted already".to_owned()),
             (reason, _) => (&one.key, &one.kind, reason.to_string()),
         });
         let mut lines = under("Left out:", self.grouped(notes).map(|line| format!("  {line}")));
         let mut reasons = objects.map(|one| &one.reason);
-        if reasons.any(|reason| matches!(reason, Reason::Unreadable(Unreadable::Encrypted))) {
+        if reasons.any(|reason| matches!(reason, LeftOutReason::Unreadable(Unreadable::Encrypted))) {
             lines.push("etcd-backup doesn't decrypt objects. Create them anew, or use restore --at.".into());
         }
         lines

@@ -4,7 +4,7 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::format::{NO_KOPS, count, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
-use etcd_backup_core::state::{ClusterState, Lack, Uncertainty};
+use etcd_backup_core::state::{ClusterState, Uncertainty, VolumeFault};
 use itertools::Itertools;
 
 use super::locks::long_lock;
@@ -40,18 +40,18 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
     let needs_restore = cluster.health.needs_restore(etcd_cluster);
     let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step.clone());
     let all_have = |lack| members.iter().all(|member| member.lack == Some(lack));
-    if all_have(Lack::NoVolume) {
+    if all_have(VolumeFault::NoVolume) {
         let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
         return vec![finding(message).with_cause(format!("{name} all")).of_etcd_cluster(etcd_cluster)];
     }
-    if all_have(Lack::Blank) && needs_restore {
+    if all_have(VolumeFault::Blank) && needs_restore {
         let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
         return vec![finding(message).of_etcd_cluster(etcd_cluster)];
     }
     let effect = if needs_restore { ", so etcd has lost its quorum" } else { "" };
     // The other members fill a blank volume, if enough of them are left.
     let may_be_filled =
-        |member: &Member| member.lack == Some(Lack::Blank) && member.filling != Filling::Stuck && !needs_restore;
+        |member: &Member| member.lack == Some(VolumeFault::Blank) && member.filling != Filling::Stuck && !needs_restore;
     let lost = members.iter().filter(|member| !member.has_data() && !may_be_filled(member));
     let findings = lost.filter_map(|Member { key, lack, .. }| {
         let lack = (*lack)?;
@@ -98,7 +98,7 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
         )
         .and(plan);
     }
-    let failed = health.all_members().filter(|member| member.lack == Some(Lack::Failed));
+    let failed = health.all_members().filter(|member| member.lack == Some(VolumeFault::Failed));
     let commands =
         failed.filter_map(|member| Some(remove_from_cluster(context, cluster.volume_of(member)?))).collect_vec();
     let advice = if commands.is_empty() {

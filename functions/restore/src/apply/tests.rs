@@ -292,7 +292,7 @@ fn a_restore_waits_ten_minutes_for_the_backups_of_kops() {
 fn a_cancelled_restore_only_deletes_its_own_unused_things() {
     let cancelled = |after, minutes| {
         next(after, |s| {
-            s.restore.cancel(Reason::Asked, s.now);
+            s.restore.cancel(CancelReason::Asked, s.now);
             s.add("of-other", unused("r-1"));
             s.add("kept", restore_tags("r-5", "07:30", "a"));
             s.cluster.snapshots.push(written("snap-of-other", unused("r-1")));

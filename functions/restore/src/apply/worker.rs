@@ -9,7 +9,7 @@ use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::tags::UNUSED;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::restore::{Action, Leftovers, Problem, Reason, Record, Restore, Stage, Status, Step};
+use etcd_backup_core::restore::{Action, CancelReason, Leftovers, Problem, Record, Restore, Stage, Status, Step};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use jiff::{SignedDuration, Timestamp};
@@ -112,14 +112,14 @@ impl Worker<'_> {
         if self.restore.stage == Stage::StartingEtcd && self.wrap_up().await.unwrap_or(false) {
             self.restore.finish_late();
         } else {
-            self.restore.cancel(Reason::Idle, Timestamp::now());
+            self.restore.cancel(CancelReason::Idle, Timestamp::now());
         }
     }
 
     async fn wrap_up(&mut self) -> Result<bool, Problem> {
         let aws = &self.context.aws.clone().with_changes_until(Timestamp::now() + READ_VALID_FOR);
         let context = Context { aws, ..self.context };
-        let (state, inventory) = context.look(self.restore.plan.cluster()).await;
+        let (state, inventory) = context.current_state(self.restore.plan.cluster()).await;
         match step::idle_end(&self.restore, &inventory, &state) {
             IdleEnd::Done => Ok(true),
             IdleEnd::DoneAfter(step) => {
@@ -147,7 +147,7 @@ impl Worker<'_> {
             return Ok(());
         }
         if restore.is_drill && step.touches_cluster() {
-            self.restore.cancel(Reason::DrillPassed, Timestamp::now());
+            self.restore.cancel(CancelReason::DrillPassed, Timestamp::now());
             return Ok(());
         }
 
@@ -203,7 +203,7 @@ impl Worker<'_> {
         }
         restore.problem = Some(problem);
         if restore.is_drill {
-            restore.cancel(Reason::DrillFailed, now);
+            restore.cancel(CancelReason::DrillFailed, now);
         }
     }
 
@@ -348,7 +348,7 @@ pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
     let Some(restore) = record.latest() else {
         return;
     };
-    let (state, _) = context.look(restore.plan.cluster()).await;
+    let (state, _) = context.current_state(restore.plan.cluster()).await;
     let status = status_for_alert(context, record, restore, Some(&state));
     if restore.is_drill {
         // The audit reports a failed drill. This line is the evidence for auditors.

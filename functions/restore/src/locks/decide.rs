@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Doubt, Next, TAKEN_TOGETHER, Unusable};
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode, Locks, days};
-use etcd_backup_core::restore::Kept;
+use etcd_backup_core::restore::LongLock;
 use jiff::{SignedDuration, Timestamp};
 
 /// A cluster whose snapshots may be locked.
@@ -19,7 +19,7 @@ pub struct Lockable<'a> {
     pub latest_run: Option<Timestamp>,
     pub locks: &'a Locks,
     /// The long lock of an earlier daily run. It may have ended since.
-    pub kept: Option<&'a Kept>,
+    pub kept: Option<&'a LongLock>,
     pub mode: LockMode,
     pub now: Timestamp,
 }
@@ -176,7 +176,7 @@ mod tests {
             let (id, mode, count) = fact.split(':').collect_tuple()?;
             Some((id.into(), Lock { mode: mode.parse().ok()?, since, until: since + days(count.parse().ok()?) }))
         };
-        let kept = Kept { snapshot: "any".into(), at: since - days(1) };
+        let kept = LongLock { snapshot: "any".into(), at: since - days(1) };
         let lockable = Lockable {
             backups: &backups,
             daily: &daily,

@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Data, Plan, Problem, SurvivingData, Warning, fits};
+use etcd_backup_core::restore::{DataToWrite, Plan, Problem, SurvivingData, Warning, fits};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{Spec, minor_version, version};
 use itertools::Itertools;
@@ -28,7 +28,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     let mut warnings = situation.warnings.clone();
     let keys = members::keys(situation)?;
     let (backup, data) = match &situation.source {
-        DataSource::Backup(backup, data) => (backup.clone(), Some(Data::clone(data))),
+        DataSource::Backup(backup, data) => (backup.clone(), Some(DataToWrite::clone(data))),
         DataSource::Copies(copies) => (copy::check(copies, &keys, &mut warnings)?, None),
     };
     if let (Source::File, Some(data)) = (&backup.source, &data)
@@ -118,7 +118,7 @@ fn has_older_copies(situation: &Situation) -> bool {
 }
 
 /// A warning if the backup has encrypted objects, and the API server will have no key at all.
-fn encryption_config_warning(situation: &Situation, backup: &Backup, data: Option<&Data>) -> Option<Warning> {
+fn encryption_config_warning(situation: &Situation, backup: &Backup, data: Option<&DataToWrite>) -> Option<Warning> {
     let metadata = data.map(|data| &data.metadata).or(situation.backups.metadata(backup))?;
     let names = &metadata.encryption_keys;
     (!names.is_empty() && !situation.spec()?.has_encryption()).then(|| Warning::NoEncryptionConfig(names.clone()))

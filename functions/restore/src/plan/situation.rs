@@ -7,7 +7,7 @@ use etcd_backup_core::backup::{Backup, Backups};
 use etcd_backup_core::cluster::{Cluster, Volume, by_member};
 use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{Data, Event, Warning};
+use etcd_backup_core::restore::{DataToWrite, Event, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{MemberSpec, Spec};
 use jiff::Timestamp;
@@ -35,7 +35,7 @@ pub struct Situation<'a> {
 /// Where the data of the new volumes comes from.
 pub enum DataSource {
     /// It is written from this backup.
-    Backup(Backup, Box<Data>),
+    Backup(Backup, Box<DataToWrite>),
     /// Each member gets a copy of its snapshot.
     Copies(Copies),
 }

@@ -7,7 +7,7 @@ use etcd_backup_core::format::{NO_KOPS, list};
 use etcd_backup_core::ids::{BackupId, MAIN};
 use etcd_backup_core::restore::{Action, Drift, Event, MovedVolume, Plan, Restore, Stage, SurvivingData};
 use etcd_backup_core::shell::{Shell, ShellCommand};
-use etcd_backup_core::state::{ClusterState, Lack};
+use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
 
 /// A sentence, and the command that applies a plan or resumes a restore, unless the caller is about to do that.
@@ -49,7 +49,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         // After a restore that is done, volumes that only aren't attached need no other one. Its warnings say why.
         Some(ClusterState::NoQuorum(down)) => {
             let members = restore.plan.members_of(&MAIN.into()).count();
-            let useless = down.values().filter(|lack| **lack != Lack::Detached).count();
+            let useless = down.values().filter(|lack| **lack != VolumeFault::Detached).count();
             restore.stage != Stage::Done || !is_quorum(members.saturating_sub(useless), members)
         }
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,

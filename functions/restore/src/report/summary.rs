@@ -5,7 +5,7 @@ use etcd_backup_core::backup::{BackupMetadata, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::{count, duration, list, sanitize, to_the_second, utc, with_age};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
-use etcd_backup_core::restore::{Drift, Plan, Reason, Restore, Stage, SurvivingData, Warning};
+use etcd_backup_core::restore::{CancelReason, Drift, Plan, Restore, Stage, SurvivingData, Warning};
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
@@ -96,10 +96,10 @@ fn progress_of(restore: &Restore, is_paused: bool) -> String {
         }
         (Stage::Done, _) => format!("{it} is done. It ended at {ended}."),
         (Stage::Replaced, _) => format!("{it} was replaced by a later one."),
-        (Stage::Cancelled, Some(Reason::Idle)) => {
+        (Stage::Cancelled, Some(CancelReason::Idle)) => {
             format!("{it} was cancelled, because it made no progress for two hours.")
         }
-        (Stage::Cancelled, Some(Reason::DrillFailed)) => format!("{it} has failed."),
+        (Stage::Cancelled, Some(CancelReason::DrillFailed)) => format!("{it} has failed."),
         (Stage::Cancelled, _) => format!("{it} was cancelled."),
         _ if is_paused => format!("{it} is paused."),
         _ if restore.is_running() => format!("{it} has been running since {}.", utc(restore.started_at)),

@@ -61,20 +61,20 @@ pub struct DailyRun {
     /// Whether its check has found no backup.
     pub has_no_backup: bool,
     /// The latest long lock, of this run or an earlier one. Only EC2 knows whether it still exists.
-    pub kept: Option<Kept>,
+    pub kept: Option<LongLock>,
     /// Why it could not lock a snapshot.
     pub lock_failure: Option<String>,
 }
 
 /// The last good snapshot before a loss, which has got a long lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct LongLock {
     pub snapshot: SnapshotId,
     /// When it was locked.
     pub at: Timestamp,
 }
 
-impl Kept {
+impl LongLock {
     /// Whether the data in a backup is older than this lock, so that it isn't from before another loss.
     pub fn is_after(&self, backup: &Backup, metadata: &BackupMetadata) -> bool {
         metadata.state_at(backup.at) <= self.at

@@ -30,7 +30,7 @@ pub struct Plan {
     /// The backup. If volumes are copied, this is the newest of the snapshots of `main`.
     pub backup: Backup,
     /// The data to write. `None` if volumes are copied as they are.
-    pub data: Option<Data>,
+    pub data: Option<DataToWrite>,
     /// The members that get new volumes, or lose theirs.
     pub members: BTreeMap<MemberKey, Replacement>,
     /// The control-plane nodes that run now.
@@ -53,7 +53,7 @@ pub struct Plan {
 
 /// The data that a restore writes to the volumes of `main`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Data {
+pub struct DataToWrite {
     /// What is in the backup, and its hash.
     pub metadata: BackupMetadata,
     /// The version of etcd that the control-plane nodes start. The backup may be from another one.

@@ -15,7 +15,7 @@ const NAME_MAX: usize = 253;
 
 /// Why an object is left out.
 #[derive(Debug, thiserror::Error)]
-pub enum Reason {
+pub enum LeftOutReason {
     /// It can't be decoded.
     #[error(transparent)]
     Unreadable(Unreadable),
@@ -45,7 +45,7 @@ pub enum Reason {
     DiskDeleted,
 }
 
-impl Reason {
+impl LeftOutReason {
     /// Whether a person who names the object gets it all the same.
     pub(super) fn is_only_advice(&self) -> bool {
         matches!(self, Self::Owned | Self::Finished | Self::OldToken | Self::DiskDeleted)
@@ -160,21 +160,26 @@ pub(super) fn is_managed(object: &Value) -> bool {
 }
 
 /// All that speaks against creating the object again. `definition` is that of a custom resource.
-pub(super) fn reasons_to_leave_out(key: &Key, object: &Value, definition: &Value, with_secrets: bool) -> Vec<Reason> {
+pub(super) fn reasons_to_leave_out(
+    key: &Key,
+    object: &Value,
+    definition: &Value,
+    with_secrets: bool,
+) -> Vec<LeftOutReason> {
     let version = text(&object["apiVersion"]);
     let kind = text(&object["kind"]);
     let is_secret = (version, kind) == ("v1", "Secret") || (key.group, key.plural) == (None, "secrets");
     let is_custom = key.group.is_some();
     let deletes_disk = object["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
     let reasons = [
-        (!is_served(version, definition)).then(|| Reason::VersionNotServed(limited(version))),
-        (is_custom && has_controller(object)).then_some(Reason::Owned),
-        is_going(&object["metadata"]).then_some(Reason::BeingDeleted),
-        is_removed(version, kind).then(|| Reason::VersionRemoved(limited(version))),
-        is_finished(key, object).then_some(Reason::Finished),
-        (is_secret && object["type"] == "kubernetes.io/service-account-token").then_some(Reason::OldToken),
-        (is_secret && !with_secrets).then_some(Reason::Secret),
-        (!is_custom && kind == "PersistentVolume" && deletes_disk).then_some(Reason::DiskDeleted),
+        (!is_served(version, definition)).then(|| LeftOutReason::VersionNotServed(limited(version))),
+        (is_custom && has_controller(object)).then_some(LeftOutReason::Owned),
+        is_going(&object["metadata"]).then_some(LeftOutReason::BeingDeleted),
+        is_removed(version, kind).then(|| LeftOutReason::VersionRemoved(limited(version))),
+        is_finished(key, object).then_some(LeftOutReason::Finished),
+        (is_secret && object["type"] == "kubernetes.io/service-account-token").then_some(LeftOutReason::OldToken),
+        (is_secret && !with_secrets).then_some(LeftOutReason::Secret),
+        (!is_custom && kind == "PersistentVolume" && deletes_disk).then_some(LeftOutReason::DiskDeleted),
     ];
     reasons.into_iter().flatten().collect()
 }
