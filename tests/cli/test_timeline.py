@@ -105,6 +105,34 @@ def test_three_members_and_a_later_backup_of_kops(aws, cluster):
     assert [id for id in snapshots if id in reads(aws)] == snapshots[2::3] and len(reads(aws)) == 4
 
 
+def test_a_namespace_that_hangs_and_an_object_that_was_overwritten(aws, cluster):
+    for name in ("namespaces/a", "namespaces/b", "configmaps/b/news", *(f"configmaps/a/{name}" for name in "xyz")):
+        cluster.put(name, "first")
+    cluster.wait(minutes=5)
+    cluster.snapshot("a")
+    cluster.wait(minutes=5)
+    cluster.put("configmaps/b/news", "second")
+    cluster.terminate("namespaces/a")
+    cluster.delete("configmaps/a/x")
+    cluster.wait(minutes=1)
+    cluster.snapshot("a")
+
+    def paste(text, pattern):
+        return json.loads(aws.command(*shlex.split(re.search(pattern, text)[1]), "-o", "json").stdout)
+
+    for line in ("-n a", ""):
+        notes = cluster.command("undelete", line).stderr
+        assert "leaves out 2 objects" in notes
+        printed = paste(notes, "etcd-backup (undelete .* --at .*)")["items"]
+        assert [object["metadata"]["name"] for object in printed] == [*"axyz"]
+    assert "leaves out 1 object " in cluster.command("undelete", "cm/y -n a", 1).stderr
+
+    refusal = cluster.command("undelete", "cm/news -n b", 1).stderr
+    assert "--at 2" not in refusal
+    change = paste(refusal, "etcd-backup (history .*)")["changes"][-1]
+    assert texts(cluster, f"cm/news -n b --at {change['at']}") == {"news": "first"}
+
+
 def test_it_names_the_other_versions_and_what_exists_again(aws, cluster):
     for name in ("twice", "edited", "spoiled", "owner"):
         cluster.put(f"configmaps/a/{name}", "first")

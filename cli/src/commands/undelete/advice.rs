@@ -57,6 +57,7 @@ impl Advice<'_> {
         let topic = special.iter().any(|lines| !lines.is_empty()).then(|| vec![more("undo-a-deletion")]);
         let parts = [
             [self.offered(), self.restores(), self.left_to_kubernetes(), self.in_the_way(), self.left_out()].concat(),
+            self.not_yet_deleted(),
             self.begin_earlier(),
             self.other_versions(),
             self.namespace(),
@@ -147,7 +148,7 @@ impl Advice<'_> {
         let mut lines = under("Left out:", self.grouped(notes).map(|line| format!("  {line}")));
         let mut reasons = objects.map(|one| &one.reason);
         if reasons.any(|reason| matches!(reason, Reason::Unreadable(Unreadable::Encrypted))) {
-            lines.push("etcd-backup doesn't decrypt objects. Create them anew, or use restore --at.".into());
+            lines.push("etcd-backup doesn't decrypt objects. Create them again, or use restore --at.".into());
         }
         lines
     }

@@ -10,7 +10,7 @@ use itertools::Itertools;
 use jiff::SignedDuration;
 
 use super::advice::{Advice, NAMES_MAX, under};
-use super::objects::{AtEnd, Place};
+use super::objects::{AtEnd, Place, Terminating};
 
 /// Deletions within this time share a line.
 const TOGETHER: SignedDuration = SignedDuration::from_secs(60);
@@ -116,6 +116,23 @@ impl Advice<'_> {
             format!("  {}: {what}: --at {at}", list(names))
         });
         under("For another version, run undelete with the object's name and only this --at:", lines)
+    }
+
+    /// The objects that Kubernetes will delete as soon as their namespace no longer hangs.
+    pub fn not_yet_deleted(&self) -> Vec<String> {
+        let namespaces = self.objects.deletions().into_iter().flat_map(|deletions| &deletions.terminating);
+        let lines = namespaces.take(NAMES_MAX).flat_map(|Terminating { name, since, objects }| {
+            let what = format!(
+                "The namespace {} is still Terminating. This leaves out {} that Kubernetes hasn't deleted yet. To print \
+                 everything as it was before the deletion:",
+                sanitize(name),
+                count(*objects, "object")
+            );
+            let command = self.arguments.command("undelete").optional("-n", self.selection.namespace.is_none().then_some(name));
+            let before = since.checked_sub(SignedDuration::from_secs(1)).unwrap_or(*since);
+            under(&what, [self.with_place(command.option("--at", before))])
+        });
+        lines.collect()
     }
 
     /// The command for the objects that were already being deleted when the time began.

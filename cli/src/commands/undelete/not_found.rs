@@ -2,6 +2,7 @@
 
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{list, more, sanitize};
+use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_kubernetes::selection::Asked;
 use etcd_backup_kubernetes::undelete::{Reason, namespace_key};
 use itertools::Itertools;
@@ -40,11 +41,11 @@ impl Advice<'_> {
         let names = sanitize(&missing.iter().join(" and no "));
         let first = match &self.objects.origin {
             ObjectOrigin::State(state) if missing.is_empty() => {
-                format!("{} has nothing to print that matches.", state.name)
+                format!("{} has no matching objects to bring back.", state.name)
             }
             ObjectOrigin::State(state) => format!("{} has no {names}.", state.name),
             ObjectOrigin::Span(deletions) if missing.is_empty() => {
-                format!("No deleted object that can be printed was found {}.", covered(&deletions.timeline))
+                format!("Found nothing to undelete {}.", covered(&deletions.timeline))
             }
             ObjectOrigin::Span(deletions) => {
                 format!("No {names} was deleted {}, as far as the backups show.", covered(&deletions.timeline))
@@ -54,7 +55,7 @@ impl Advice<'_> {
             .concat()
     }
 
-    /// One command: for a namespace that the data lacks, for a later deletion, or else for an earlier one.
+    /// The command for a namespace that hangs or that the data lacks, for a later deletion, or else for an earlier one.
     fn next_step(&self) -> Vec<String> {
         let (Some(deletions), Some(cluster)) = (self.objects.deletions(), self.cluster) else { return Vec::new() };
         let (timeline, catalog, shell) = (&deletions.timeline, &cluster.catalog, cluster.client.shell());
@@ -67,19 +68,23 @@ impl Advice<'_> {
             let key = namespace_key(name);
             self.objects.at_end(&key) == Some(AtEnd::Gone) && !deletions.by_key.contains_key(key.as_slice())
         };
-        let step = if let Some(name) = self.selection.namespace.as_ref().filter(is_unknown) {
+        let step = if !deletions.terminating.is_empty() {
+            self.not_yet_deleted()
+        } else if let Some(name) = self.selection.namespace.as_ref().filter(is_unknown) {
             let name = sanitize(name);
-            under(&format!("That data has no namespace {name}. If the name is right, look further back:"), [earlier])
+            under(&format!("The backups have no namespace {name}. If the name is right, look further back:"), [earlier])
         } else if catalog.has_volumes && timeline.newest_at <= Some(timeline.to) {
-            let what = format!(
-                "--since looks further back, and --at {} prints objects whether they were deleted or not. For a later \
-                 deletion, take a snapshot, and try again:",
-                timeline.to
-            );
-            under(&what, [shell.etcd_backup("backup", &catalog.cluster)])
+            let what = "For an earlier deletion, add --since. For a later one, take a snapshot, and try again:";
+            under(what, [shell.etcd_backup("backup", &catalog.cluster)])
         } else {
             under("To look further back:", [earlier])
         };
-        late_start(timeline, cluster).into_iter().chain(step).collect()
+        let history = self.arguments.which.add_to(ShellCommand::new("etcd-backup history").arg(&catalog.cluster));
+        let history = self.with_place(history.option("--since", timeline.from));
+        let overwritten = under(
+            "If it was overwritten, find the time of that change, and pass it to undelete with --at:",
+            self.selection.has_names().then_some(history),
+        );
+        late_start(timeline, cluster).into_iter().chain(step).chain(overwritten).collect()
     }
 }

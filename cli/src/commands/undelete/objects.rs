@@ -7,12 +7,15 @@ use std::sync::Arc;
 
 use etcd_backup_backups::timeline::{Timeline, TimelineStep};
 use etcd_backup_kubernetes::clock::When;
+use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::selection::{Selection, Survey};
+use etcd_backup_kubernetes::stamps::Stamps;
 use etcd_backup_kubernetes::undelete::{
-    Deleted, Deletion, Found, is_being_deleted, is_referred_to, needs, select, watches,
+    Deleted, Deletion, Found, is_being_deleted, is_referred_to, namespace_key, needs, select, watches,
 };
 use etcd_data::ReadError;
 use etcd_data::database::{Database, Keys, Position};
+use jiff::Timestamp;
 
 use crate::error::Failure;
 use crate::reader::{Cluster, State};
@@ -48,10 +51,18 @@ pub struct Deletions {
     pub by_key: BTreeMap<Box<[u8]>, Deletion<Place>>,
     /// When the cluster was restored.
     pub restores: Vec<When>,
+    pub terminating: Vec<Terminating>,
     /// The keys of the last state whose objects are being deleted.
     going: BTreeSet<Box<[u8]>>,
     /// The values, because they may not fit into memory.
     file: File,
+}
+
+/// A namespace that is being deleted in the last state, and still has objects that the person asks for.
+pub struct Terminating {
+    pub name: String,
+    pub since: Timestamp,
+    pub objects: usize,
 }
 
 /// What the last state has under a key.
@@ -103,19 +114,37 @@ impl Objects {
 
         let by_key = deleted.deletions;
         let is_wanted = |key: &[u8]| is_referred_to(key) || by_key.contains_key(key);
-        let database = last.database(&is_wanted)?;
+        let may_go_later = |stored: &[u8]| {
+            let namespace = Key::parse(stored).filter(|key| selection.may_match(key)).and_then(|key| key.namespace);
+            let may_be_going = |name| selection.namespace.is_some() || by_key.contains_key(&*namespace_key(name));
+            namespace.is_some_and(may_be_going) && !by_key.contains_key(stored)
+        };
+        let database = last.database(&|key| is_wanted(key) || may_go_later(key))?;
         let last = database.live(&is_wanted)?;
         let mut going = BTreeSet::new();
+        let mut terminating = Vec::new();
         for (key, position) in &last {
-            if is_being_deleted(&database.value(position)?) {
-                going.insert(key.clone());
+            let value = database.value(position)?;
+            if !is_being_deleted(&value) {
+                continue;
+            }
+            going.insert(key.clone());
+            if let Some(Key { name, .. }) = Key::parse(key).filter(|key| key.is_namespace(key.name))
+                && selection.namespace.as_ref().map_or(by_key.contains_key(key), |asked| asked == name)
+                && let Some(since) = Stamps::of(&value).deleted
+            {
+                let is_inside = |key: &[u8]| Key::parse(key).is_some_and(|key| key.namespace == Some(name));
+                let left = database.live(&|key| is_inside(key) && may_go_later(key))?;
+                let found = select(selection, true, &left, &last, &|position| database.value(position), &|_| false)?;
+                let objects = found.offers.len() + found.left_out.len();
+                terminating.extend((objects > 0).then(|| Terminating { name: name.to_owned(), since, objects }));
             }
         }
         Ok(Self {
             places: by_key.iter().map(|(key, deletion)| (key.clone(), deletion.position)).collect(),
             last: places(last),
             database,
-            origin: ObjectOrigin::Span(Box::new(Deletions { timeline, by_key, restores, going, file })),
+            origin: ObjectOrigin::Span(Box::new(Deletions { timeline, by_key, restores, terminating, going, file })),
         })
     }
 
