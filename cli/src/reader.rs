@@ -174,8 +174,7 @@ impl<'a> Reader<'a> {
         }
         let kinds = survey.unknown_kinds.iter().map(|asked| sanitize(&asked.kind)).unique().join(" or ");
         let message = format!(
-            "Neither Kubernetes nor the data that was read has the kind {kinds}.\nTo see the kinds in a backup, run \
-             get without a kind."
+            "Unknown kind {kinds}. For a namespace, use -n.\nTo see the kinds in a backup, run get without a kind."
         );
         Err(Failure::new(ErrorKind::ObjectNotFound, message))
     }

@@ -67,7 +67,7 @@ def test_a_mistyped_kind_is_an_error_in_diff():
 def test_history_takes_labels_and_refuses_a_mistyped_kind(aws):
     name = shop(aws).name
     done = aws.command("history", name, "Deploymnet")
-    assert done.returncode == 1 and "the kind Deploymnet" in done.stderr, done
+    assert done.returncode == 1 and "Unknown kind Deploymnet" in done.stderr, done
     assert "Widget shop/red" in aws.command("history", name, "widgets").stdout  # its definition was deleted
     assert "Deployment shop/web" in aws.command("history", name, "all", "-l", "!canary").stdout
     done = aws.command("history", name, "all", "-l", "canary", "-n", "shop")

@@ -340,8 +340,8 @@ def test_objects_that_the_api_server_would_refuse_are_left_out(aws, tmp_path):
 
 def test_a_misspelt_kind_is_an_error(aws, cluster):
     for line in ("Deploymnet -n shop", "Deploymnet"):
-        assert re.match("ObjectNotFound: .*has the kind Deploymnet", error_of(aws, cluster.name, line))
-    assert "has the kind Deploymnet" in error_of(aws, BEFORE, "Deploymnet,ConfigMap -n shop")
+        assert re.match("ObjectNotFound: .*Unknown kind Deploymnet", error_of(aws, cluster.name, line))
+    assert "Unknown kind Deploymnet" in error_of(aws, BEFORE, "Deploymnet,ConfigMap -n shop")
 
 
 def test_a_definition_and_its_custom_resources_of_all_namespaces(aws, tmp_path):

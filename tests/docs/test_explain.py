@@ -55,6 +55,11 @@ def test_a_section_ends_at_the_next_one():
     assert "volume_duplicated" not in text and "(etcd-backup explain settings)" in text
 
 
+def test_a_term_of_the_glossary_is_explained():
+    assert "More than half of the members" in explain("quorum").stdout
+    assert "KOPS_STATE_STORE" in explain("state-store").stdout
+
+
 def test_an_unknown_topic_is_wrong_usage_and_gets_the_nearest_names():
     run = explain("snapshot-mising")
     assert (run.returncode, run.stdout) == (2, "")

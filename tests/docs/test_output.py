@@ -232,14 +232,16 @@ def test_alerts(aws):
 # Runbooks with a real etcd
 
 
-def with_etcdctl(member, script):
+def with_etcdctl(member, script, path="usr/local/bin/etcdctl"):
     """Runs a script after docs/guides/etcdctl.md. `kubectl exec` starts this machine's etcdctl, without TLS."""
     spec = {"spec": {"etcdClusters": [{"name": "events", "version": "3.5.21"}, {"name": "main", "version": "3.6.5"}]}}
     _, values, function, *_ = blocks("docs/guides/etcdctl.md")
     stand_ins = f"""
     kops() {{ echo '{json.dumps(spec)}'; }}
     kubectl() {{
-      [ "$6 $8" = "/opt/etcd-v3.6.5/usr/local/bin/etcdctl https://127.0.0.1:4001" ] && shift 14 &&
+      [ "$6" = /opt/etcd-v3.6.5/{path} ] || return 1
+      [ "$7" != version ] || return 0
+      [ "$8" = https://127.0.0.1:4001 ] && shift 14 &&
       command etcdctl --endpoints http://127.0.0.1:{member.port} --dial-timeout 60s --command-timeout 60s "$@"
     }}
     """
@@ -297,6 +299,7 @@ def test_etcd_is_full(aws, tmp_path):
         etcd = Member("etcd-a", tmp_path / "etcd", free_port(), options=["--quota-backend-bytes", "1000000"])
         running.callback(etcd.stop)
         etcd.put("/registry/first", "x")
+        assert "etcd-a" in with_etcdctl(etcd, "etcdctl member list", path="etcdctl").stdout
         put = "etcdctl put /registry/large " + "x" * 100_000
         runs = (with_etcdctl(etcd, put) for _ in range(200))
         assert "database space exceeded" in next(run for run in runs if run.returncode).stdout

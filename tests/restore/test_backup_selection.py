@@ -89,11 +89,11 @@ def test_the_time_of_the_data_is_a_stamp_of_the_api_server_and_not_after_the_bac
     aws.advance(hours=12)
     one, two, three = (aws.now.replace(hour=hour, minute=0) for hour in (1, 2, 3))
     cases = [
-        (Data(5_000, one, node_stamp=two, node_clock=three, pod_at=three), "data of 02:00"),
-        (Data(5_000, one, node_stamp=aws.now + YEAR), "data of 01:00"),
-        (Data(5_000, one, pod_at=three, has_leases=False), "data of 03:00"),
-        (Data(5_000, one, pod_at=three, encrypted=b"/registry/leases/"), "data of 03:00"),
-        (Data(5_000, one, pod_at=aws.now + YEAR, has_leases=False), "data of 2026-10-01"),
+        (Data(5_000, one, node_stamp=two, node_clock=three, pod_at=three), "last change at 02:00"),
+        (Data(5_000, one, node_stamp=aws.now + YEAR), "last change at 01:00"),
+        (Data(5_000, one, pod_at=three, has_leases=False), "last change at 03:00"),
+        (Data(5_000, one, pod_at=three, encrypted=b"/registry/leases/"), "last change at 03:00"),
+        (Data(5_000, one, pod_at=aws.now + YEAR, has_leases=False), "last change at 2026-10-01"),
     ]
     found = [plan(aws, backups.cluster, backup=backups.by_kops(data))["backup"]["contents"] for data, _ in cases]
     assert all(wanted in contents for (_, wanted), contents in zip(cases, found, strict=True)), found

@@ -67,9 +67,9 @@ def test_the_newest_data_is_taken_and_not_the_newest_backup(aws):
     aws.ec2.snapshots[left].live_until = monday
     answer = plan(aws, cluster)
     assert answer["backup"]["id"] == snapshots["main/c"]
-    assert "data of 07:3" in answer["backup"]["contents"]
+    assert "last change at 07:3" in answer["backup"]["contents"]
     named = plan(aws, cluster, backup=left)
-    assert "data of 2026-11-22 07:30" in named["text"]
+    assert "last change at 2026-11-22 07:30" in named["text"]
 
 
 @pytest.mark.parametrize("source", ["snapshots", "kops"])
@@ -149,7 +149,7 @@ def test_a_lost_cluster_comes_back_from_kopss_newest_backup(aws):
     }
     first = plan(aws, cluster, settings=settings)
     assert (first["backup"]["kind"], first["backup"]["at"]) == ("kops", "2026-11-22T07:30:05Z")
-    assert re.search(r"\d+ namespaces, \d+ pods, data of 07:30", first["backup"]["contents"])
+    assert re.search(r"\d+ namespaces, \d+ pods, last change at 07:30", first["backup"]["contents"])
     aws.advance(minutes=15)
     newest = cluster.back_up_by_kops("s3://my-kops-state/clusters", region="us-east-1")
     cluster.lose_volumes()
@@ -319,7 +319,7 @@ def test_backups_of_a_cluster_that_was_restored_on_purpose_are_not_doubtful(aws)
     cluster.back_up()
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster)
-    planned = invoke_offered(aws, error.value.message.partition("all the same")[2])
+    planned = invoke_offered(aws, error.value.message.partition("anyway")[2])
     assert planned["stage"] == "planned", "the command of a plan must not restore"
     assert apply(aws, planned)["stage"] == "done"
     aws.advance(hours=24)

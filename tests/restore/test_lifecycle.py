@@ -157,6 +157,20 @@ def test_a_plan_is_outdated_after(aws, cluster, change):
     assert not changes(aws, calls)
 
 
+def test_a_backup_that_is_gone_is_not_offered_again(aws, cluster):
+    gone = cluster.back_up()["main/a"]
+    planned = ask(aws, cluster, "plan", backup=gone)
+    aws.boto("ec2").delete_snapshot(SnapshotId=gone)
+    assert invoke_offered(aws, refusal(work_on, aws, planned).message)["backup"]["id"] != gone
+
+
+def test_a_new_snapshot_is_only_advised_while_its_log_can_have_the_time(aws, cluster):
+    at = f"{aws.now:%F}T08:00:00Z"
+    for hours, is_advised in [(1, True), (33, False)]:
+        aws.advance(hours=hours)
+        assert ("etcd-backup backup" in ask(aws, cluster, "plan", at=at)["text"]) == is_advised
+
+
 def test_a_plan_stays_as_it_is_for_an_hour(aws, cluster):
     planned = ask(aws, cluster, "plan")
     aws.advance(minutes=55)

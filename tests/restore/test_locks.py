@@ -225,7 +225,7 @@ def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
     [finding], [summary] = audit["findings"], audit["clusters"]
     assert (finding["kind"], finding["severity"]) == ("lock_failed", "warning") and refusal in finding["message"]
     assert summary["restorable"] and summary["last_drill"]["seconds"] is not None
-    assert ("were not looked at" in ask(aws, cluster, "list")["text"]) == ("Describe" in action)
+    assert ("are unknown" in ask(aws, cluster, "list")["text"]) == ("Describe" in action)
 
     cluster.lose_volumes()
     check(aws, days=1)

@@ -159,7 +159,7 @@ def test_volumes_of_pods_that_were_created_deleted_or_moved(aws, tmp_path):
         "2 volumes deleted",
         "3 volumes moved",
     ]
-    assert "All other nodes go on running" in planned["text"]
+    assert "All other nodes keep running" in planned["text"]
     text = work_on(aws, planned)["text"]
     assert f"{created} of the claim shop/new" in text
     assert all(f"{ids[name]} of the PersistentVolume {name}" in text for name in ("deleted", "old-deleted"))

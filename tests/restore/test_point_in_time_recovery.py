@@ -139,7 +139,7 @@ def flip_a_bit(log):
             lambda path: later_with(path, lambda log: log.rename(log.with_name(f"{1:016x}-{9999:016x}.wal"))),
             "doesn't reach back",
         ),
-        (lambda _: sound_image("main", "a", "a"), "restored or created anew"),
+        (lambda _: sound_image("main", "a", "a"), "restored or recreated"),
     ],
     ids=["damaged", "purged", "restored"],
 )
@@ -187,7 +187,7 @@ def test_a_warning_says_if_the_log_ends_long_before_the_time(aws):
     aws.advance(hours=1)
     snapshot_of(aws, cluster, image("later"), aws.now)
     [warning] = plan(aws, cluster, at=utc(aws.now - timedelta(minutes=30)))["warnings"]
-    assert "This is the state of 2026-12-25T21:44:5" in warning
+    assert "This is the state at 2026-12-25T21:44:5" in warning
 
 
 @pytest.mark.parametrize("cut_off", "ac")

@@ -62,7 +62,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
     if is_stdout {
         let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(failure)?);
         let size = HumanBytes(write_snapshot(&state.database, &mut stdout).map_err(failure)?);
-        reader.ui.note(&format!("Wrote {source} to standard output. It has {size}, with all Secrets."));
+        reader.ui.note(&format!("Wrote {source} to standard output. It is {size}, and contains all Secrets."));
         return Ok(Exit::Success);
     }
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failure)?;
@@ -73,8 +73,9 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
     let response =
         Response { file: name.clone(), size_bytes: written.map_err(failure)?, revision, backup: state.chosen() };
     let size = HumanBytes(response.size_bytes);
-    let text =
-        format!("Saved {source} as {name}\nIt has {size}, with all Secrets. etcdutl snapshot restore accepts it.");
+    let text = format!(
+        "Saved {source} as {name}\nIt is {size}, and contains all Secrets. etcdutl snapshot restore accepts it."
+    );
     reader.ui.result(&response, &text);
     Ok(Exit::Success)
 }

@@ -30,7 +30,7 @@ const PAGES: [(&str, &[Topic]); 4] = [
         pages!("guides": "install", "deploy", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
             "security", "uninstall"),
     ),
-    ("Reference", pages!("reference": "commands", "events", "settings", "exit-codes", "tags")),
+    ("Reference", pages!("reference": "commands", "events", "settings", "exit-codes", "tags", "limits")),
 ];
 
 /// On these pages, each section whose heading is one word is a topic of its own.
@@ -38,7 +38,7 @@ const PAGES_WITH_TOPICS: [(&str, &str); 2] = [("Findings and alarms", "alerts"),
 
 #[derive(Args)]
 pub struct Arguments {
-    /// A page, a kind of finding or an error. Without one, all topics are listed
+    /// A page, a finding, an error or a term. Without one, all topics are listed
     topic: Option<String>,
 }
 
@@ -54,8 +54,9 @@ pub fn run(Arguments { topic }: Arguments) -> Exit {
     let text = match topic {
         None => markdown::render(&index(), |_| None),
         Some(name) => {
-            let topic = topics().find(|topic| topic.name == name).unwrap_or_else(|| wrong_usage(&unknown(&name)));
-            markdown::render(topic.markdown, |link| Some(format!("etcd-backup explain {}", target(link, topic)?)))
+            let topic = topics().find(|topic| topic.name == name).map(|topic| (topic, topic.markdown.to_owned()));
+            let (topic, text) = topic.or_else(|| term(&name)).unwrap_or_else(|| wrong_usage(&unknown(&name)));
+            markdown::render(&text, |link| Some(format!("etcd-backup explain {}", target(link, topic)?)))
         }
     };
     print(&text);
@@ -79,6 +80,19 @@ fn sections(page: &str) -> impl Iterator<Item = Topic> {
 
 fn topics() -> impl Iterator<Item = Topic> {
     pages().chain(PAGES_WITH_TOPICS.into_iter().flat_map(|(_, page)| sections(page)))
+}
+
+/// The glossary, and what it says about a term, as Markdown.
+fn term(name: &str) -> Option<(Topic, String)> {
+    let glossary = sections("concepts").find(|section| section.name == "Glossary")?;
+    let rows =
+        glossary.markdown.lines().filter_map(|row| row.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "));
+    let (term, meaning) = rows.skip(1).find(|(term, _)| letters(term) == letters(name))?;
+    Some((glossary, format!("## {term}\n{meaning}\n\nFor all terms: `etcd-backup explain concepts`")))
+}
+
+fn letters(name: &str) -> String {
+    name.to_lowercase().replace(['-', '_', ' '], "")
 }
 
 /// The topic that a link such as `alerts.md#lock_failed` leads to, unless that is the topic with the link.
@@ -120,7 +134,6 @@ fn unknown(name: &str) -> String {
 
 /// The topics whose names contain this one, or are similar to it. The most similar is first.
 fn nearest(name: &str) -> Vec<&'static str> {
-    let letters = |name: &str| name.to_lowercase().replace(['-', '_', ' '], "");
     let wanted = letters(name);
     let similarity = |topic: Topic| {
         let own = letters(topic.name);

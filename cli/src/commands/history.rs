@@ -65,7 +65,7 @@ pub async fn run(arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, Fail
     if is_empty && from < to {
         match &filter.selection.namespace {
             Some(name) if !has_namespace(last, name)? => {
-                ui.note(&format!("No changes. That data has no namespace {}.", sanitize(name)));
+                ui.note(&format!("No changes. The backups have no namespace {}.", sanitize(name)));
             }
             _ => details.say_no_changes(ui),
         }

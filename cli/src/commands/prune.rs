@@ -244,7 +244,7 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
         (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,
             format!(
-                "its newest good backup has the data of {}, and newer things would go. First take a backup:\n{}",
+                "that would delete data newer than its last good backup, from {}. First take a backup:\n{}",
                 utc(at),
                 shell.etcd_backup("backup", cluster)
             ),
@@ -287,9 +287,9 @@ impl Plan {
         let Some(newest) = self.delete.iter().map(|item| item.at).max() else {
             return text;
         };
-        text += &format!("\n\nThe newest that is deleted is from {}.\n", utc(newest));
+        text += &format!("\n\nThe newest item to delete is from {}.\n", utc(newest));
         text += &match &self.backup {
-            Some(Backup { id, at, .. }) => format!("A good backup of {} stays: {id}", utc(*at)),
+            Some(Backup { id, at, .. }) => format!("A good backup from {} stays: {id}", utc(*at)),
             None => "The cluster was deleted, so these are its last backups. Without them, and without the private \
                      keys in them, it may never come back."
                 .to_owned(),

@@ -52,7 +52,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     client.if_interrupted.set("This command has changed nothing.");
     if let Some(at) = arguments.at {
         let time = with_age(at, Timestamp::now());
-        ui.note(&format!("Looking for the state of {time}."));
+        ui.note(&format!("Looking for the state at {time}."));
     }
     let offered = if let Some(id) = &arguments.id {
         named(&arguments.of.cluster, id, client).await?

@@ -54,7 +54,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let catalog = Catalog::new(context.aws, context.settings, cluster).await?;
     let (locks, locks_note) = match etcd_backup_aws::locks::all(context.aws).await {
         Ok(locks) => (locks, String::new()),
-        Err(error) => (Locks::new(), format!("\nThe locks of the snapshots were not looked at, because {error}")),
+        Err(error) => (Locks::new(), format!("\nThe locks of the snapshots are unknown, because {error}")),
     };
     let backups = &catalog.backups;
     let plan = Event::new(Action::Plan, cluster);
@@ -67,7 +67,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let text = match set_aside {
         None if backups.all.is_empty() => format!("No backup of {cluster} was found.{}", gaps('\n')),
         Some(text) if backups.all.is_empty() => {
-            format!("{cluster} only has backups that a plan doesn't take by itself.{}\n{text}", gaps(' '))
+            format!("{cluster} only has backups that are never chosen automatically.{}\n{text}", gaps(' '))
         }
         text => format!(
             "The backups of {cluster}, newest first:\n{}\n{}\nTo see what a restore would do:\n{}{}",
@@ -198,7 +198,7 @@ fn notes(backup: &Backup, backups: &Backups, locks: &Locks) -> Vec<String> {
         Some(Verification::Good(metadata)) => {
             notes.push(format!("{}, {}", count(metadata.namespaces, "namespace"), count(metadata.pods, "pod")));
             if metadata.data_at + TAKEN_TOGETHER < backup.at {
-                notes.push(metadata.data_at.strftime("data of %F %R").to_string());
+                notes.push(metadata.data_at.strftime("data from %F %R").to_string());
             }
             // After a failed upgrade, people look for the last backup with the old version.
             let newest = backups.all.iter().find_map(|backup| backups.metadata(backup)?.kubernetes_version.as_ref());

@@ -33,6 +33,8 @@ pub const KEPT_BYTES_MAX: u64 = 1 << 30;
 const RESERVE_BYTES: u64 = 1 << 20;
 /// A written database is never this many times as large as its source, however badly its values fit into pages.
 const GROWTH_MAX: u64 = 4;
+/// After this time, etcd has probably overwritten its log, so a new snapshot doesn't help.
+const LOG_LASTS: SignedDuration = SignedDuration::from_hours(24);
 /// The room for remembered verifications. They share an item in DynamoDB, which can have 400 KB.
 const REMEMBERED_BYTES_MAX: usize = 200_000;
 
@@ -217,11 +219,10 @@ impl<'a> Catalog<'a> {
         logs: Vec<&Backup>,
         until: Timestamp,
     ) -> Result<Result<Replay, NoReplay>, AwsError> {
+        // The volumes don't have the log of the time before their restore.
+        let log_begins = self.backups.volumes_restored_at.unwrap_or_default().max(Timestamp::now() - LOG_LASTS);
         match self.lack_of_logs(&logs) {
-            // The volumes don't have the log of the time before their restore.
-            Some(NoReplay::OnlyOnVolumes) if self.backups.volumes_restored_at > Some(until) => {
-                Ok(Err(NoReplay::NoSnapshot))
-            }
+            Some(NoReplay::OnlyOnVolumes) if log_begins > until => Ok(Err(NoReplay::NoSnapshot)),
             Some(why) => Ok(Err(why)),
             None => Replay::find(self.aws, base, logs, until).await,
         }

@@ -220,7 +220,7 @@ impl LastState {
     }
 }
 
-/// Whether etcd was restored or created anew between two backups.
+/// Whether etcd was restored or recreated between two backups.
 fn has_other_members(earlier: &BackupMetadata, later: &BackupMetadata) -> bool {
     // The database that a restore writes has no members until etcd has started.
     if earlier.member_ids.is_empty() && later.member_ids.is_empty() {

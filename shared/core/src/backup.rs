@@ -155,7 +155,7 @@ pub struct BackupMetadata {
     pub pods: usize,
     /// The names of etcd's members, for example `a`.
     pub members: Vec<String>,
-    /// The ids of etcd's members. An etcd that is restored or created anew has other ones.
+    /// The ids of etcd's members. An etcd that is restored or recreated has other ones.
     pub member_ids: Vec<u64>,
     /// The version of etcd that ran.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -182,14 +182,14 @@ pub enum Fault {
 }
 
 impl BackupMetadata {
-    /// What is in a backup of this time, for a person to recognize it: `14 namespaces, 212 pods, data of 06:14`.
+    /// What is in a backup of this time, for a person to recognize it: `14 namespaces, 212 pods, last change at 06:14`.
     pub fn contents(&self, taken_at: Timestamp) -> String {
         let day = |time: Timestamp| time.as_second().div_euclid(86_400);
         let format = if day(self.data_at) == day(taken_at) { "%H:%M" } else { "%F %H:%M" };
         let namespaces = count(self.namespaces, "namespace");
         let pods = count(self.pods, "pod");
         let time = self.data_at.strftime(format);
-        let contents = format!("{namespaces}, {pods}, data of {time}");
+        let contents = format!("{namespaces}, {pods}, last change at {time}");
         match &self.kubernetes_version {
             Some(version) => format!("{contents}, Kubernetes {version}"),
             None => contents,

@@ -72,7 +72,7 @@ impl History {
         let (first, last) = (base.summary()?, later.summary()?);
         // After a restore, the members have new ids, and the indexes of the log begin anew.
         if !first.member_ids.iter().any(|id| last.member_ids.contains(id)) {
-            return Err(ReadError::unsupported("etcd was restored or created anew in between."));
+            return Err(ReadError::unsupported("etcd was restored or recreated in between."));
         }
         if last.revision < first.revision {
             return Err(ReadError::unsupported("It has older data than the earlier backup."));

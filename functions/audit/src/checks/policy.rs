@@ -47,6 +47,9 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
             "First solve volume_tag_wrong, or DLM stops at its next run. Then enable the DLM policy"
         }
         Some(_) => "Enable the DLM policy",
+        None if context.settings.is_local() => {
+            &format!("Create it, unless other volumes use the role {}", context.settings.role_name)
+        }
         None => &format!(
             "Create it. If other volumes use the role {}, first give the parameter RoleName another name",
             context.settings.role_name

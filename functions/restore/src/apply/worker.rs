@@ -358,7 +358,7 @@ pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
     }
     let what = match (restore.stage, restore.healthy) {
         (Stage::Replaced, _) if !restore.has_touched_cluster => return,
-        (Stage::Replaced, _) => "has given way to another one",
+        (Stage::Replaced, _) => "was replaced by another one",
         (Stage::Done, Some(false)) => "is done, but etcd may not be healthy",
         (Stage::Done, _) => "is done",
         (Stage::Cancelled, _) => "was cancelled",

@@ -109,7 +109,7 @@ pub fn delay(restore: &Restore, shell: &Shell, has_schedule: bool, now: Timestam
         ),
         Some(Step::Wait(_)) => "Read /var/log/etcd.log on a new control-plane node.".to_owned(),
         None | Some(Step::Write(_) | Step::ReadBack(_) | Step::Confirm(_)) if has_schedule => {
-            "If the progress begins anew every 15 minutes, the database is too large for Lambda. Then make a new plan \
+            "If the progress starts over every 15 minutes, the database is too large for Lambda. Then make a new plan \
              with --local."
                 .to_owned()
         }

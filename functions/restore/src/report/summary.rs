@@ -248,13 +248,13 @@ fn control_plane_nodes(running: usize) -> String {
 fn drift_rows(drift: &Drift) -> Vec<Row> {
     let nodes = match (drift.known_nodes, drift.unknown_nodes.total) {
         _ if drift.are_nodes_unread => {
-            "They go on running, unless they are newer than the backup. Its nodes are encrypted or \
+            "They keep running, unless they are newer than the backup. Its nodes are encrypted or \
              damaged, so these can't be counted"
                 .to_owned()
         }
-        (_, 0) => "All other nodes go on running, and so do the pods in the backup".to_owned(),
+        (_, 0) => "All other nodes keep running, and so do the pods in the backup".to_owned(),
         (known, unknown) => format!(
-            "{known} go on running. The backup doesn't know {}, which must be replaced. Karpenter terminates such \
+            "{known} keep running. The backup doesn't know {}, which must be replaced. Karpenter terminates such \
              nodes without draining them",
             count(unknown, "newer node")
         ),

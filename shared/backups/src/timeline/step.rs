@@ -19,7 +19,7 @@ pub enum TimelineStep<'a> {
     Log { replay: &'a Replay, since: Timestamp, until: Timestamp },
     /// There are only the earlier and the later database.
     Compared([&'a Database; 2], When),
-    /// etcd was restored or created anew, so the two aren't compared.
+    /// etcd was restored or recreated, so the two aren't compared.
     Restored(When),
 }
 

@@ -99,7 +99,7 @@ impl BackupError {
             Self::ClusterNotFound(others, deletion) => not_found_text(others, deletion, request),
             Self::NoBackup(why) => why.text(request),
             Self::Doubtful(doubtful) => format!(
-                "{}{}\nTo use the newest backup all the same:\n{}",
+                "{}{}\nTo use the newest backup anyway:\n{}",
                 doubtful.text(request),
                 if doubtful.earlier.is_none() { " There is no good backup of the earlier cluster." } else { "" },
                 request.with_backup(&doubtful.backup.id)

@@ -35,18 +35,18 @@ impl BackupWarning {
         match self {
             Self::Doubtful(doubtful) => format!("{}\n{}", doubtful.text(request), more("BackupDoubtful")),
             Self::PassedOver(at, unusable) => {
-                format!("The backup of {at} is used, because newer ones can't be:\n{unusable}")
+                format!("The backup from {at} is used, because newer ones can't be:\n{unusable}")
             }
             Self::OlderUnreadable(unusable) => format!(
                 "Check the contents. etcd may have lost its data before this backup, and older ones can't be \
                  read:\n{unusable}"
             ),
             Self::NoReplay(at, why) => format!(
-                "The backup of {at} is used, which is the newest one before that time. {}",
+                "The backup from {at} is used, which is the newest one before that time. {}",
                 why.text(cluster, shell)
             ),
             Self::ReplayEndsEarly(at) => format!(
-                "This is the state of {at}, because etcd's log has no later change that is proven to be from before \
+                "This is the state at {at}, because etcd's log has no later change that is proven to be from before \
                  the time that you named."
             ),
             Self::Faulty(fault) => format!(
@@ -137,8 +137,8 @@ impl Doubtful {
             format!(" To use the last backup of the earlier cluster, from {at}:\n{command}")
         });
         format!(
-            "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data \
-             and began anew.{}",
+            "The backup from {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data \
+             and started again empty.{}",
             self.backup.at,
             instead.unwrap_or_default()
         )

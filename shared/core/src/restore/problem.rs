@@ -72,7 +72,7 @@ pub enum Outdated {
     OtherRestore,
     #[strum(to_string = "was made when the members had other volumes")]
     OtherVolumes,
-    #[strum(to_string = "has a backup that no longer exists, can't be read, or has other data by now")]
+    #[strum(to_string = "has a backup that no longer exists, can't be read, or has changed")]
     OtherData,
 }
 
@@ -232,6 +232,9 @@ impl Problem {
                 shell.detach(id, instance)
             ),
             Self::ControlPlane(obstacles) => obstacles.lines(|obstacle| obstacle.text(shell)),
+            Self::PlanOutdated(event, id, why @ Outdated::OtherData) => {
+                format!("The plan {id} {why}. {}", offer_other_backup(event, shell))
+            }
             Self::PlanOutdated(event, id, why) => {
                 format!("The plan {id} {why}. To make a new one:\n{}", event.command(shell))
             }
@@ -267,9 +270,8 @@ impl Problem {
                 shell.plan(cluster)
             ),
             Self::BackupChanged(unusable) => format!(
-                "The backup can't be read any more, or has other data than at the time of the plan. {unusable}\nMake a \
-                 new plan, and apply it:\n{}",
-                event.command(shell)
+                "The backup can't be read any more, or has changed since the plan was made. {unusable}\n{}",
+                offer_other_backup(event, shell)
             ),
             Self::DataRefused(reason) => format!("The data can't be put on a new volume: {}", sanitize(reason)),
             Self::VolumesFailed(keys, kms_keys) if kms_keys.is_empty() => format!(
@@ -289,6 +291,12 @@ impl Problem {
             ),
         }
     }
+}
+
+/// Offers the same plan without the backup that it has named.
+fn offer_other_backup(event: &Event, shell: &Shell) -> String {
+    let command = Event { backup: None, ..event.clone() }.command(shell);
+    format!("Make a new plan, and check the time of its backup:\n{command}")
 }
 
 /// Offers the same plan with `copy`.

@@ -88,7 +88,7 @@ impl Warning {
             ),
             Self::OlderCopies => format!(
                 "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you name \
-                 it. If the cluster was created anew, its old data is in those. To see them:\n{}",
+                 it. If the cluster was created again, its old data is in those. To see them:\n{}",
                 shell.etcd_backup("list", cluster)
             ),
             Self::Copies => "The volumes are copied as they are. A member whose copy is older than the others may \
