@@ -413,6 +413,15 @@ Resources:
                   BoolIfExists: {kms:GrantIsForAWSResource: 'true'}
               - !Ref AWS::NoValue
 
+  # IAM can allow an alias without its function. The function sees through which of them it was invoked.
+  NondestructiveAlias:
+    Type: AWS::Lambda::Alias
+    Properties:
+      Name: nondestructive
+      Description: Refuses to begin, resume or cancel a restore
+      FunctionName: !Ref RestoreFunction
+      FunctionVersion: $LATEST
+
   SendAlerts:
     Type: AWS::IAM::ManagedPolicy
     Properties:

@@ -6,10 +6,10 @@ use std::cell::{Cell, RefCell};
 use std::env;
 use std::path::PathBuf;
 
-use etcd_backup_aws::function::{Caller, Invocation};
+use etcd_backup_aws::function::{Caller, Invocation, NONDESTRUCTIVE};
 use etcd_backup_aws::lambda::{self, Outcome};
 use etcd_backup_aws::{Aws, profile, sts};
-use etcd_backup_core::error::{Cause, ErrorKind};
+use etcd_backup_core::error::{AwsError, Cause, ErrorKind};
 use etcd_backup_core::format::more;
 use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
@@ -56,6 +56,8 @@ pub struct Client<'a> {
     pub ui: &'a Ui,
     /// Set as soon as it is clear that the work is done here.
     local: OnceCell<Local>,
+    /// Set if the alias is missing or denied, but the function itself answers.
+    skips_alias: Cell<bool>,
     /// The event that asks for the status of the restore that is being watched.
     pub watched: RefCell<Option<Event>>,
     /// What to say after Ctrl-C while no restore is watched.
@@ -75,6 +77,7 @@ impl<'a> Client<'a> {
             options,
             ui,
             local: OnceCell::new(),
+            skips_alias: Cell::default(),
             watched: RefCell::default(),
             if_interrupted: Cell::default(),
         }
@@ -164,8 +167,7 @@ impl<'a> Client<'a> {
 
     /// Invokes the stack's function. `None` if it doesn't exist.
     pub async fn invoke(&self, function: Function, event: &Value) -> Result<Option<Value>, Failure> {
-        let caller = Caller { profile: self.options.profile.clone(), state_store: self.options.state.clone() };
-        let outcome = lambda::invoke(&self.aws, function.name(), &caller.add_to(event.clone())).await;
+        let outcome = self.invoke_with_least_privilege(function, event).await;
         let has_stack = matches!(outcome, Ok(Outcome::Response(_) | Outcome::Error(_)));
         if has_stack && self.options.is_state_named && !self.is_local() {
             self.ui.warning(
@@ -202,6 +204,26 @@ impl<'a> Client<'a> {
         }
     }
 
+    /// Tries the alias first if it takes the event. Only the function itself shows that there is no stack.
+    async fn invoke_with_least_privilege(&self, function: Function, event: &Value) -> Result<Outcome, AwsError> {
+        let caller = Caller { profile: self.options.profile.clone(), state_store: self.options.state.clone() };
+        let payload = caller.add_to(event.clone());
+        let invoke = async |name: &str| Box::pin(lambda::invoke(&self.aws, name, &payload)).await;
+        if function != Function::Restore || restore::is_destructive(event) || self.skips_alias.get() {
+            return invoke(function.name()).await;
+        }
+        let is_denied =
+            |outcome: &Result<_, AwsError>| outcome.as_ref().is_err_and(|error| error.is("AccessDeniedException"));
+        let of_alias = invoke(&format!("{}:{NONDESTRUCTIVE}", function.name())).await;
+        if !is_denied(&of_alias) && !matches!(of_alias, Ok(Outcome::NoSuchFunction)) {
+            return of_alias;
+        }
+        let of_function = invoke(function.name()).await;
+        self.skips_alias.set(of_function.is_ok());
+        // People ask for the permission that the error names.
+        if is_denied(&of_alias) && is_denied(&of_function) { of_alias } else { of_function }
+    }
+
     /// Handles an event in this process, even if there is a stack.
     pub async fn handle_here(&self, function: Function, event: Value) -> Result<Value, Failure> {
         let is_first = !self.local.initialized();
@@ -221,6 +243,7 @@ impl<'a> Client<'a> {
             event,
             now,
             deadline: now + LOCAL_TIME,
+            is_nondestructive: false,
             partition: identity.partition.clone(),
             account: identity.account.clone(),
             shell: self.shell(),

@@ -62,7 +62,8 @@ class Aws(EmulatedAws):
     def invoke_in_background(
         self, name: str, event: Any, settings: dict[str, str] | None = None, timeout_seconds: float = 900
     ) -> Invocation:
-        return self._function(name, {**self.default_settings(), **(settings or {})}).invoke(event, timeout_seconds)
+        function = self._function(name.partition(":")[0], {**self.default_settings(), **(settings or {})})
+        return function.invoke(event, timeout_seconds, invoked_as=name)
 
     def invoke_for_caller(self, name: str, event: Any) -> Invocation:
         self._awaited.append(self.invoke_in_background(name, event))

@@ -36,9 +36,9 @@ class FunctionError(Exception):
 class Invocation:
     """An invocation that may still be running."""
 
-    def __init__(self, function: "Function", event: Any, deadline: datetime) -> None:
+    def __init__(self, function: "Function", event: Any, deadline: datetime, invoked_as: str) -> None:
         self.id = str(uuid.uuid4())
-        self.event, self.deadline = event, deadline
+        self.event, self.deadline, self.invoked_as = event, deadline, invoked_as
         self._function = function
         self._answer: Any = None
         self._error: FunctionError | None = None
@@ -162,10 +162,12 @@ class Function(Process):
             **self.settings,
         }
 
-    def invoke(self, event: Any, timeout_seconds: float = 900) -> Invocation:
+    def invoke(self, event: Any, timeout_seconds: float = 900, invoked_as: str = "") -> Invocation:
         """Starts an invocation. After the timeout, the process is killed, as in Lambda."""
         with self._aws.server.lock:
-            invocation = Invocation(self, event, self._aws.now + timedelta(seconds=timeout_seconds))
+            invocation = Invocation(
+                self, event, self._aws.now + timedelta(seconds=timeout_seconds), invoked_as or self.name
+            )
             self._waiting_events.append(invocation)
             self._aws.clock.at(invocation.deadline, lambda: self._time_out(invocation))
             self._begin_next()
@@ -234,7 +236,7 @@ class Function(Process):
             "Content-Type": "application/json",
             "Lambda-Runtime-Aws-Request-Id": invocation.id,
             "Lambda-Runtime-Deadline-Ms": str(deadline_ms),
-            "Lambda-Runtime-Invoked-Function-Arn": f"arn:aws:lambda:{self._aws.region}:{self._aws.account}:function:{self.name}",
+            "Lambda-Runtime-Invoked-Function-Arn": f"arn:aws:lambda:{self._aws.region}:{self._aws.account}:function:{invocation.invoked_as}",
         }
         request.answer(200, headers, json.dumps(invocation.event).encode())
 

@@ -1247,6 +1247,7 @@ fn invocation() -> Invocation {
         event: json!({}),
         now: time(NOW),
         deadline: Timestamp::MAX,
+        is_nondestructive: false,
         partition: "aws".to_owned(),
         shell: SHELL.clone(),
         account: "123456789012".to_owned(),

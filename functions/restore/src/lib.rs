@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use backon::{ConstantBuilder, Retryable};
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::function::{Invocation, is_from_aws};
+use etcd_backup_aws::function::{Invocation, NONDESTRUCTIVE, is_from_aws};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::bail;
@@ -42,7 +42,7 @@ use futures::future::try_join;
 use futures::{TryFuture, TryFutureExt};
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::apply::IdleEnd;
@@ -166,6 +166,15 @@ async fn unless_asleep<T>(work: impl Future<Output = Result<T, Problem>>) -> Res
     }
 }
 
+/// Whether an event could begin, resume or cancel a restore. The schedule resumes restores, and anybody can imitate it.
+pub fn is_destructive(event: &Value) -> bool {
+    is_from_aws(event)
+        || Event::read(event).is_ok_and(|event| match event.action {
+            Action::Restore | Action::Cancel => true,
+            Action::List | Action::Plan | Action::Check | Action::Status | Action::Drill | Action::Backup => false,
+        })
+}
+
 /// Handles one invocation.
 ///
 /// # Errors
@@ -176,6 +185,13 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         bail!(
             InvalidSetting,
             "RESTORES_TABLE=\"\": expected the name of the DynamoDB table for the records of restores"
+        );
+    }
+    if invocation.is_nondestructive && is_destructive(&invocation.event) {
+        bail!(
+            InvalidEvent,
+            "The alias {NONDESTRUCTIVE} doesn't begin, resume or cancel a restore. Send this event to the function \
+             without the alias."
         );
     }
     let context = Context::new(&aws, &settings, &invocation);

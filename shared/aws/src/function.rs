@@ -14,6 +14,9 @@ use serde_json::{Value, json};
 
 use crate::Aws;
 
+/// The alias of the function `restore` for those who may not replace a control plane.
+pub const NONDESTRUCTIVE: &str = "nondestructive";
+
 /// An event, and where and when it is handled.
 #[derive(Clone, Debug)]
 pub struct Invocation {
@@ -22,6 +25,8 @@ pub struct Invocation {
     pub now: Timestamp,
     /// When Lambda ends it.
     pub deadline: Timestamp,
+    /// Whether it came through the alias [`NONDESTRUCTIVE`]. Lambda says that, so no event can change it.
+    pub is_nondestructive: bool,
     /// `aws`, `aws-cn` or `aws-us-gov`.
     pub partition: String,
     pub account: String,
@@ -67,7 +72,7 @@ impl Invocation {
 
     /// Reads the account from the function's ARN, because Lambda has no other place for it.
     ///
-    /// The ARN has the format `arn:<partition>:lambda:<region>:<account>:function:<name>`.
+    /// The ARN has the format `arn:<partition>:lambda:<region>:<account>:function:<name>[:<alias>]`.
     fn new(mut event: LambdaEvent<Value>, settings: &Settings) -> Result<Self, Error> {
         let Caller { profile, state_store } = Caller::take_from(&mut event.payload)?;
         let unknown_state = state_store
@@ -82,6 +87,7 @@ impl Invocation {
             partition: part(1),
             shell: Shell { profile, unknown_state, ..Shell::new(part(3)) },
             account: part(4),
+            is_nondestructive: part(7) == NONDESTRUCTIVE,
             event: event.payload,
             now: Timestamp::now(),
             deadline: deadline.and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX),

@@ -125,6 +125,7 @@ class EmulatedAws:
         self.only_listed: dict[str, list[dict[str, Any]]] = {"Snapshots": [], "Volumes": []}
         # Whether Lambda knows the functions.
         self.has_stack = True
+        self.has_alias = True
         self.has_concurrency = True
         self.response_bytes_max = 6_291_556
         # The addresses whose subscriptions SNS shows as not confirmed.

@@ -14,15 +14,22 @@ if TYPE_CHECKING:
     from .aws import EmulatedAws
 
 _FUNCTIONS = {f"etcd-backup-{name}": name for name in ("audit", "converge", "restore")}
+_ALIAS = "etcd-backup-restore:nondestructive"
+
+
+def _qualified_name(call: Call) -> str:
+    return ":".join(filter(None, [call.parameters["FunctionName"], call.parameters.get("Qualifier")]))
 
 
 def function_arn(aws: "EmulatedAws", call: Call) -> str:
-    return f"arn:aws:lambda:{call.region}:{aws.account}:function:{call.parameters['FunctionName']}"
+    return f"arn:aws:lambda:{call.region}:{aws.account}:function:{_qualified_name(call)}"
 
 
 def invoke(aws: "EmulatedAws", call: Call) -> Answer:
     """The function goes on if the caller closes the connection. Its errors have the status 200, and a header."""
-    name = _FUNCTIONS.get(call.parameters["FunctionName"])
+    name = _FUNCTIONS.get(_qualified_name(call))
+    if aws.has_alias and _qualified_name(call) == _ALIAS:
+        name = _ALIAS.removeprefix("etcd-backup-")
     if not (name and aws.has_stack and call.region == aws.region):
         raise AwsError("ResourceNotFoundException", f"Function not found: {function_arn(aws, call)}", 404, Type="User")
     kind = call.request.headers.get("x-amz-invocation-type", "RequestResponse")
