@@ -1,4 +1,4 @@
-# All commands only write to this folder. They create .venv/, .venv-sam/, .aws-sam/, .ruff_cache/, dist/ and target/.
+# All commands only write to this folder. They create .venv/, .venv-*/, .aws-sam/, .ruff_cache/, dist/ and target/.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -49,13 +49,17 @@ bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; O
 	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tests/bench/bench.py $(ONLY)
 
 .PHONY: lint
-lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code, the template, and links in the documentation
+lint: .venv/installed .venv-sam/installed .venv-checkov/installed ## Check format, Rust and Python code, the template, and links in the documentation
 	cargo fmt --all --check
 	cargo clippy --locked --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --workspace --document-private-items
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
-	$(SAM_ENVIRONMENT) sam validate --lint
+	@mkdir -p target
+	$(SAM_ENVIRONMENT) python deployment/package.py --template >target/template.json
+	$(SAM_ENVIRONMENT) cfn-lint template.yaml target/template.json
+	.venv-checkov/bin/checkov --skip-download --quiet --compact --framework cloudformation terraform \
+	  --file template.yaml target/template.json deployment/terraform/main.tf
 	$(PYTHON) tests/docs/links.py
 
 .PHONY: docs
@@ -73,10 +77,11 @@ package: .venv-sam/installed ## Build the stack's archive and the command for Li
 .PHONY: clean
 clean: ## Delete everything that was built or installed
 	cargo clean
-	rm -rf .venv .venv-sam .aws-sam .ruff_cache dist
+	rm -rf .venv .venv-sam .venv-checkov .aws-sam .ruff_cache dist
 
 .venv/installed: tests/requirements.txt
 .venv-sam/installed: tests/template_requirements.txt
+.venv-checkov/installed: tests/checkov_requirements.txt
 
 .venv/bin/uv:
 	@$(BASE_PYTHON) -m venv --clear .venv

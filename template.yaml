@@ -144,7 +144,16 @@ Globals:
 Resources:
   ConvergeFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: converge}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: converge}
+      checkov:
+        skip:
+          - {id: CKV_AWS_111, comment: Its role creates or adopts a DLM policy whose id is unknown here.}
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-converge
       Description: Keeps the DLM policy and its IAM role as configured
@@ -223,7 +232,15 @@ Resources:
 
   AuditFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: audit}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: audit}
+      checkov:
+        skip:
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-audit
       Description: Checks that every etcd cluster has recent, complete backups, and alerts if not
@@ -275,7 +292,7 @@ Resources:
               - Effect: Allow
                 Action: kms:Decrypt
                 Resource: !Ref KmsKeyArns
-                Condition: {StringLike: {kms:ViaService: !Sub 's3.*.amazonaws.com'}}
+                Condition: {StringLike: {kms:ViaService: 's3.*.amazonaws.com'}}
               - !Ref AWS::NoValue
             - !If
               - HasOwnTopic
@@ -284,7 +301,15 @@ Resources:
 
   RestoreFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: restore}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: restore}
+      checkov:
+        skip:
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-restore
       Description: Restores a cluster's etcd. It only deletes what it has created and never used
@@ -439,7 +464,7 @@ Resources:
             - Effect: Allow
               Action: [kms:GenerateDataKey*, kms:Decrypt]
               Resource: '*'
-              Condition: {StringLike: {kms:ViaService: !Sub 'sns.*.amazonaws.com'}}
+              Condition: {StringLike: {kms:ViaService: 'sns.*.amazonaws.com'}}
 
   # These permissions give access to the Secrets in etcd's backups.
   ReadBackups:
@@ -472,7 +497,7 @@ Resources:
                 StringLike:
                   kms:ViaService:
                     - !Sub ec2.${AWS::Region}.amazonaws.com
-                    - !Sub s3.*.amazonaws.com
+                    - s3.*.amazonaws.com
             - !Ref AWS::NoValue
           - Effect: Allow
             Action: [dynamodb:GetItem, dynamodb:UpdateItem]
@@ -527,6 +552,10 @@ Resources:
   # The latest restores of each cluster, and what is known about its backups. No backup and no rollback depends on it.
   Restores:
     Type: AWS::DynamoDB::Table
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_119, comment: AWS encrypts it. A restore must not depend on one more key.}
     DeletionPolicy: Delete
     UpdateReplacePolicy: Delete
     Properties:
@@ -539,6 +568,10 @@ Resources:
   # fixed name, the next deployment would then fail.
   Logs:
     Type: AWS::Logs::LogGroup
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_158, comment: AWS encrypts it. Nothing from etcd is logged.}
     DeletionPolicy: Delete
     UpdateReplacePolicy: Delete
     Properties:
@@ -546,6 +579,10 @@ Resources:
 
   Alerts:
     Type: AWS::SNS::Topic
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_26, comment: Alarms can't use the AWS managed key. AlertTopicArn takes an encrypted topic.}
     Condition: HasOwnTopic
     Properties:
       DisplayName: etcd backups

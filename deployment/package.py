@@ -79,7 +79,13 @@ def plain_template(template: dict[str, Any], functions: dict[str, Any], zips: di
     for name, function in functions.items():
         function["Properties"]["CodeUri"] = {"Bucket": {"Ref": "CodeBucket"}, "Key": f"etcd-backup/{zips[name]}"}
     translator = Translator({}, Parser(), boto_session=boto3.Session(region_name="us-east-1"))
-    plain = json.dumps(translator.translate(template, {}), indent=1)
+    translated = translator.translate(template, {})
+    # SAM makes this role, so its exception for checkov is written on the function.
+    translated["Resources"]["ConvergeFunctionRole"]["Metadata"] = {
+        "checkov": functions["converge"]["Metadata"]["checkov"]
+    }
+    # CloudFormation only takes 51,200 bytes without a bucket, so there is no room for indentation.
+    plain = json.dumps(translated, indent=0)
     in_any_partition = {"Fn::Sub": LOGGING_POLICY.replace("arn:aws:", "arn:${AWS::Partition}:")}
     return plain.replace(json.dumps(LOGGING_POLICY), json.dumps(in_any_partition))
 

@@ -30,19 +30,71 @@ variable "state_store" {
 }
 
 # The other parameters of the stack. template.json describes them and has the default values.
-variable "alert_email" { default = null }
-variable "start_time" { default = null }
-variable "interval_hours" { default = null }
-variable "retain_count" { default = null }
-variable "hourly_retain_count" { default = null }
-variable "target_tags" { default = null }
-variable "tags_to_add" { default = null }
-variable "snapshot_lock" { default = null }
-variable "role_name" { default = null }
-variable "permissions_boundary" { default = null }
-variable "audit_schedule" { default = null }
-variable "drill_interval_days" { default = null }
-variable "alert_topic_arn" { default = null }
+variable "alert_email" {
+  type    = string
+  default = null
+}
+
+variable "start_time" {
+  type    = string
+  default = null
+}
+
+variable "interval_hours" {
+  type    = number
+  default = null
+}
+
+variable "retain_count" {
+  type    = number
+  default = null
+}
+
+variable "hourly_retain_count" {
+  type    = number
+  default = null
+}
+
+variable "target_tags" {
+  type    = string
+  default = null
+}
+
+variable "tags_to_add" {
+  type    = string
+  default = null
+}
+
+variable "snapshot_lock" {
+  type    = string
+  default = null
+}
+
+variable "role_name" {
+  type    = string
+  default = null
+}
+
+variable "permissions_boundary" {
+  type    = string
+  default = null
+}
+
+variable "audit_schedule" {
+  type    = string
+  default = null
+}
+
+variable "drill_interval_days" {
+  type    = number
+  default = null
+}
+
+variable "alert_topic_arn" {
+  type    = string
+  default = null
+}
+
 variable "kms_key_arns" {
   type    = list(string)
   default = null
@@ -81,6 +133,7 @@ resource "aws_s3_object" "functions" {
 }
 
 resource "aws_cloudformation_stack" "etcd_backup" {
+  #checkov:skip=CKV_AWS_124:Terraform itself reports a deployment that fails.
   name          = "etcd-backup"
   template_body = file("${local.release}/template.json")
   parameters    = { for name, value in local.parameters : name => value if value != null }
