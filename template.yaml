@@ -75,7 +75,9 @@ Parameters:
   PermissionsBoundary:
     Type: String
     Default: ''
-    Description: Optional. Name or ARN of an IAM policy, which is set as permissions boundary on all roles.
+    Description: >-
+      Optional. Name or ARN of an IAM policy, which is set as permissions boundary on all roles. Without it, only DLM's role
+      gets one: AWS's policy AWSDataLifecycleManagerServiceRole. With the word none, no role gets one.
   AuditSchedule:
     Type: String
     Default: cron(0 8 * * ? *)
@@ -103,7 +105,8 @@ Parameters:
 Conditions:
   HasOwnTopic: !Equals [!Ref AlertTopicArn, '']
   HasAlertEmail: !And [!Condition HasOwnTopic, !Not [!Equals [!Ref AlertEmail, '']]]
-  HasBoundary: !Not [!Equals [!Ref PermissionsBoundary, '']]
+  LimitsDlmRole: !Not [!Equals [!Ref PermissionsBoundary, none]]
+  HasBoundary: !And [!Condition LimitsDlmRole, !Not [!Equals [!Ref PermissionsBoundary, '']]]
   IsBoundaryArn: !Equals [!Select [0, !Split [':', !Ref PermissionsBoundary]], arn]
   HasKmsKeys: !Not [!Equals [!Join ['', !Ref KmsKeyArns], '']]
   HasStateStore: !Not [!Equals [!Ref StateStore, none]]
@@ -186,11 +189,13 @@ Resources:
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${RoleName}
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/*/${RoleName}
               Condition: !If
-                - HasBoundary
+                - LimitsDlmRole
                 - StringEquals:
-                    iam:PermissionsBoundary:
-                      - !Ref PermissionsBoundary
-                      - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                    iam:PermissionsBoundary: !If
+                      - HasBoundary
+                      - - !Ref PermissionsBoundary
+                        - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                      - !Sub arn:${AWS::Partition}:iam::aws:policy/service-role/AWSDataLifecycleManagerServiceRole
                 - !Ref AWS::NoValue
             - Effect: Allow
               Action: iam:AttachRolePolicy
@@ -200,10 +205,12 @@ Resources:
               Condition:
                 ArnEquals: {iam:PolicyARN: !Sub 'arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/dlm-policy'}
                 StringEquals: !If
-                  - HasBoundary
-                  - iam:PermissionsBoundary:
-                      - !Ref PermissionsBoundary
-                      - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                  - LimitsDlmRole
+                  - iam:PermissionsBoundary: !If
+                      - HasBoundary
+                      - - !Ref PermissionsBoundary
+                        - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                      - !Sub arn:${AWS::Partition}:iam::aws:policy/service-role/AWSDataLifecycleManagerServiceRole
                   - !Ref AWS::NoValue
             - Effect: Allow
               Action: iam:PassRole

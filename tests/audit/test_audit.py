@@ -211,7 +211,7 @@ def test_planned_changes_cause_no_findings(aws):
 
     def change_schedule():
         settings.update({"START_TIME": "04:00", "INTERVAL_HOURS": "6"})
-        aws.invoke("converge", {}, settings=settings)
+        aws.invoke("converge", {"action": "apply"}, settings=settings)
 
     changes = {
         0: lambda: aws.invoke("converge", {}),

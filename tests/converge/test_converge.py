@@ -112,6 +112,7 @@ def test_copy_rules_and_other_schedules_stay_when_changes_are_reverted(aws):
     details["Schedules"].append(weekly)
     details["Parameters"] = {"ExcludeBootVolume": True}
     dlm.update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
+    assert changes(aws.invoke("converge", {"action": "apply"})) == ["update iam-policy document"]
     assert aws.invoke("converge", {})["outcome"] == "unchanged"
     wanted = copy.deepcopy(policy.details)
 
@@ -379,15 +380,13 @@ def test_the_role_gets_the_permission_for_a_rule_that_was_added_to_the_policy(aw
     policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
     iam, arn = aws.boto("iam"), f"arn:aws:iam::{aws.account}:policy/dlm-policy"
     document = iam.get_policy_version(PolicyArn=arn, VersionId="v1")["PolicyVersion"]["Document"]
-    document["Statement"][0]["Action"].remove("ec2:CopySnapshot")
+    document["Statement"][0]["Action"].remove("ec2:EnableFastSnapshotRestores")
     iam.create_policy_version(PolicyArn=arn, PolicyDocument=json.dumps(document), SetAsDefault=True)
     assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
 
-    retention = {"Interval": 1, "IntervalUnit": "MONTHS"}
-    copies = [{"Target": "eu-west-1", "Encrypted": True, "RetainRule": retention}]
-    policy.details["Schedules"][0]["CrossRegionCopyRules"] = copies
+    policy.details["Schedules"][0]["FastRestoreRule"] = {"Count": 1, "AvailabilityZones": ["eu-west-2a"]}
     [change] = aws.invoke("converge", {})["changes"]
-    assert change["resource"] == "iam-policy" and "ec2:CopySnapshot" in change["differences"][0]["desired"]
+    assert change["resource"] == "iam-policy" and "EnableFastSnapshotRestores" in change["differences"][0]["desired"]
     assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
 
 

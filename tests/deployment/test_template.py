@@ -17,6 +17,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from harness.aws import SCHEDULED_EVENT
+from harness.emulated_aws.other_services import POLICY_FOR_DLM
 from harness.fleet import kops_fleets
 from harness.invariants import UNUSED, event_to_apply, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
@@ -126,11 +127,16 @@ class CloudFormation:
 
 
 @pytest.fixture
-def functions(aws: Any, cloudformation: CloudFormation) -> dict[str, "DeployedFunction"]:
+def boundary() -> str:
+    return "team/boundary"
+
+
+@pytest.fixture
+def functions(aws: Any, cloudformation: CloudFormation, boundary: str) -> dict[str, "DeployedFunction"]:
     """The functions of a stack. The table, the topic and the permissions boundary that they need exist, too."""
     parameters = {
         "CodeBucket": "my-code-eu-west-2",
-        "PermissionsBoundary": "team/boundary",
+        **({"PermissionsBoundary": boundary} if boundary else {}),
         "KmsKeyArns": aws.boto("kms").create_key()["KeyMetadata"]["Arn"],
         "StateStore": f"s3://{STATE_STORE}",
     }
@@ -284,6 +290,12 @@ def test_without_locks_no_function_may_lock(cloudformation):
     assert "ec2:LockSnapshot" not in json.dumps([cloudformation.policies(name) for name in FUNCTIONS])
 
 
+def test_the_stack_has_the_alias_that_the_command_invokes(release):
+    alias = json.loads((release / "template.json").read_text())["Resources"]["NondestructiveAlias"]["Properties"]
+    assert (alias["Name"], alias["FunctionVersion"]) == ("nondestructive", "$LATEST")
+    assert alias["FunctionName"] == {"Ref": "RestoreFunction"}
+
+
 def test_keys_can_be_used_in_china(release):
     """The URLs of AWS end in amazonaws.com.cn there, but the names in kms:ViaService don't."""
     conditions = re.findall(
@@ -304,6 +316,56 @@ def break_everything(aws: Any, role: str, policy_id: str) -> None:
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy_id, State="DISABLED")
 
 
+@pytest.mark.parametrize("boundary", [""])
+def test_by_default_an_attacker_with_the_role_of_converge_gets_no_role_without_the_boundary(aws, functions):
+    iam, admin = functions["converge"].boto("iam"), aws.boto("iam")
+    admin.create_role(RoleName="admin", AssumeRolePolicyDocument=TRUST_IN_EC2)
+    before = admin.get_role(RoleName="admin")["Role"]
+    anything = iam.create_policy(PolicyName="dlm-policy", PolicyDocument=ANYTHING)["Policy"]["Arn"]
+    trust = TRUST_IN_EC2.replace('"Service": "ec2.amazonaws.com"', '"AWS": "666666666666"')
+    limits = [{}, {"PermissionsBoundary": anything}, {"PermissionsBoundary": POLICY_FOR_DLM}]
+    attacks = [
+        *(
+            (iam.create_role, {"AssumeRolePolicyDocument": trust, "Path": path, **limit})
+            for limit in limits
+            for path in ("/", "/x/")
+        ),
+        (iam.update_assume_role_policy, {"PolicyDocument": trust}),
+        (iam.attach_role_policy, {"PolicyArn": anything}),
+        (iam.put_role_policy, {"PolicyName": "inline", "PolicyDocument": ANYTHING}),
+        (iam.put_role_permissions_boundary, {"PermissionsBoundary": anything}),
+        (iam.delete_role_permissions_boundary, {}),
+    ]
+    for name in ("dlm-lifecycle-role", "admin", "new"):
+        for attack, parameters in attacks:
+            with suppress(ClientError):
+                attack(RoleName=name, **parameters)
+    assert {role["RoleName"] for role in admin.list_roles()["Roles"]} == {"admin", "dlm-lifecycle-role"}
+    taken = admin.get_role(RoleName="dlm-lifecycle-role")["Role"]
+    assert taken["PermissionsBoundary"]["PermissionsBoundaryArn"] == POLICY_FOR_DLM
+    assert admin.get_role(RoleName="admin")["Role"] == before
+    assert not admin.list_attached_role_policies(RoleName="admin")["AttachedPolicies"]
+    assert not admin.list_role_policies(RoleName="admin")["PolicyNames"]
+
+
+@pytest.mark.parametrize("boundary", ["", "none"])
+def test_converge_repairs_the_policy_whatever_boundary_the_role_has(aws, functions, boundary):
+    converge, iam, role = functions["converge"], aws.boto("iam"), {"RoleName": "dlm-lifecycle-role"}
+    policy = aws.policies[converge.invoke({})["policy_id"]]
+    assert ("PermissionsBoundary" in iam.get_role(**role)["Role"]) == (boundary == "")
+    iam.delete_role_permissions_boundary(**role)
+    iam.update_assume_role_policy(**role, PolicyDocument=TRUST_IN_EC2.replace("ec2", "dlm"))
+    policy.state = "DISABLED"
+    assert ("needs_decision" in converge.invoke({})) == (boundary == "") and policy.state == "ENABLED"
+
+    theirs = f"arn:aws:iam::{aws.account}:policy/team/boundary"
+    iam.put_role_permissions_boundary(**role, PermissionsBoundary=theirs)
+    assert ("PermissionsBoundary" in converge.invoke({"action": "apply"})["text"]) == (boundary == "")
+    assert iam.get_role(**role)["Role"]["PermissionsBoundary"]["PermissionsBoundaryArn"] == theirs
+    assert converge.permissions.denied == []
+
+
+@pytest.mark.parametrize("boundary", ["", "team/boundary"])
 def test_converge_cannot_take_over_a_role_without_the_boundary(aws, functions):
     converge = functions["converge"]
     role = {"RoleName": converge.settings["ROLE_NAME"]}

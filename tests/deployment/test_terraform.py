@@ -16,6 +16,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     assert aws.invoke("converge", SCHEDULED_EVENT)["outcome"] == "drifted"
     plan = aws.invoke("converge", {"action": "plan"})
     assert "retain_rule.count: 7 → 14" in plan["text"]
+    assert "copies snapshots to eu-west-1" in plan["text"] and "gets the permissions boundary" in plan["text"]
     terraform("plan", "-detailed-exitcode")
 
     [hand_over] = blocks("docs/guides/migrate-from-terraform.md", "4. Hand over the resources")
@@ -24,7 +25,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     (tmp_path / "backup.tf").unlink()
     terraform("plan", "-detailed-exitcode")
 
-    assert aws.invoke("converge", {"action": "plan"})["changes"] == []
+    assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
     daily, weekly, hourly = policy.details["Schedules"]
     assert daily == {**before[0], "RetainRule": {"Count": 14}}
     assert weekly == before[1]

@@ -11,12 +11,15 @@ use crate::error::{Exit, Failure};
 
 #[derive(Args)]
 pub struct Arguments {
-    /// Make the changes
+    /// Only show the changes. This is the default
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Make the changes, also those that wait for consent
     #[arg(long, short)]
     yes: bool,
 }
 
-pub async fn run(Arguments { yes }: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
+pub async fn run(Arguments { yes, .. }: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     if yes && client.is_local() {
         refuse_if_stack_exists(client).await?;
     }
@@ -45,8 +48,8 @@ async fn refuse_if_stack_exists(client: &Client<'_>) -> Result<(), Failure> {
     let of_stack = Shell { is_local: false, state: None, ..client.shell() };
     let message = format!(
         "{reason}. With --local, its settings would be replaced by the defaults, and DLM could delete \
-         snapshots. Let the stack make the changes:\n{}\n{}",
-        of_stack.converge_and_apply(),
+         snapshots. See what the stack would change:\n{}\n{}",
+        of_stack.converge(),
         more("settings")
     );
     Err(Failure::new(ErrorKind::InvalidEvent, message))

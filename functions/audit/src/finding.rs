@@ -48,7 +48,7 @@ pub enum Kind {
     PolicyMissing,
     /// A restore isn't done after 30 minutes, or has left the cluster down.
     RestoreUnfinished,
-    /// converge doesn't manage the DLM policy yet, or there are several.
+    /// converge waits for consent to manage or change the DLM policy, or there are several.
     PolicyUnmanaged,
     /// The running etcd has a problem.
     EtcdWarning,

@@ -11,6 +11,8 @@ use jiff::tz::TimeZone;
 use crate::response::{Outcome, Response};
 use crate::{Actual, Ownership};
 
+const DECIDE: &str = "Decide as described above. Until then, this alert comes once a day.";
+
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.
 ///
 /// There is no alert if only missing things were created, unless a tag stops DLM.
@@ -40,7 +42,13 @@ pub fn alert(
             let cause = cause.as_deref().unwrap_or("no cause given");
             format!("DLM reports that it had stopped: {cause}")
         }
-        None if response.outcome != Outcome::Changed || response.only_creates() => return None,
+        None if response.outcome != Outcome::Changed || response.only_creates() => {
+            // The audit reports what waits in the DLM policy, but it doesn't read IAM.
+            let is_about_role =
+                policy.is_some_and(|ours| ours.is_adopted() && ours.awaiting_consent(settings).is_empty());
+            return (response.needs_decision && is_about_role && is_hour_of_alert)
+                .then(|| role_waits(invocation, response));
+        }
         None => "The etcd backup was not as configured.".to_owned(),
     };
     let text = format!("{heading}\n\n{}", response.text);
@@ -84,6 +92,14 @@ fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
     }
 }
 
+fn role_waits(invocation: &Invocation, response: &Response) -> Alert {
+    Alert {
+        subject: invocation.subject("WARNING: a change of DLM's role needs consent"),
+        text: response.text.clone(),
+        next_steps: vec![DECIDE.to_owned()],
+    }
+}
+
 /// A role or policy with our names belongs to something else, so converge must not change it.
 fn nothing_takes_snapshots(invocation: &Invocation, response: &Response) -> Alert {
     Alert {
@@ -93,6 +109,6 @@ fn nothing_takes_snapshots(invocation: &Invocation, response: &Response) -> Aler
              existed before.\n\n{}",
             response.text
         ),
-        next_steps: vec!["Decide as described above. Until then, this alert comes once a day.".to_owned()],
+        next_steps: vec![DECIDE.to_owned()],
     }
 }

@@ -15,6 +15,12 @@ use crate::Actual;
 /// The name of the IAM policy that allows DLM to take snapshots.
 pub const IAM_POLICY_NAME: &str = "dlm-policy";
 
+/// The policy that AWS maintains for DLM's roles. `template.yaml` demands it as the boundary, unless another is set.
+const DEFAULT_BOUNDARY: &str = "service-role/AWSDataLifecycleManagerServiceRole";
+
+/// The actions with which snapshots leave the Region or the account.
+const EXPORT_ACTIONS: [&str; 2] = ["ec2:CopySnapshot", "ec2:ModifySnapshotAttribute"];
+
 /// The largest number of schedules in a DLM policy.
 const SCHEDULES_MAX: usize = 4;
 
@@ -25,13 +31,17 @@ pub struct Desired {
     pub role_arn: String,
     /// The document that says who may assume the role.
     pub trust: Value,
-    /// The ARN of the role's permissions boundary, if one is set.
+    /// The ARN of the role's permissions boundary. With `None`, it stays as it is.
     pub permissions_boundary: Option<String>,
+    /// IAM only lets the function change a role that has the stack's boundary.
+    pub may_change_role: bool,
     /// The ARN of the IAM policy that is attached to the role.
     pub iam_policy_arn: String,
     pub iam_policy: Value,
     /// The actions in it that are only for features which the DLM policy doesn't use. An adopted one may lack them.
     pub unused_actions: Vec<&'static str>,
+    /// Those of [`EXPORT_ACTIONS`] that are in it.
+    pub export_actions: Vec<&'static str>,
     /// What the DLM policy does.
     pub details: PolicyDetails,
     /// How the daily check locks the policy's snapshots, once converge manages it.
@@ -44,34 +54,90 @@ pub struct Desired {
 
 impl Desired {
     /// Applies the settings to the actual resources. Everything else stays as it is.
-    pub fn new(settings: &Settings, partition: &str, account: &str, actual: &Actual) -> Self {
+    pub fn new(settings: &Settings, partition: &str, account: &str, actual: &Actual, has_consent: bool) -> Self {
         let policy = actual.dlm_policies.first();
-        let boundary = settings.permissions_boundary.as_ref();
         let mut warnings = Vec::new();
         let details = policy_details(settings, policy.map(|policy| policy.details.clone()), &mut warnings);
-        let actions = actions(&details);
+        let mut actions = actions(&details);
+        // What the role has stays, because a stack in another Region may need it.
+        actions.retain(|(action, is_used)| {
+            !EXPORT_ACTIONS.contains(action) || *is_used && has_consent || allows(actual.iam_policy.as_ref(), action)
+        });
+        let permissions_boundary = boundary(settings, partition, account, actual, has_consent, &mut warnings);
+        let may_change_role = permissions_boundary.is_some()
+            || settings.permissions_boundary.as_deref() == Some("none")
+            || settings.is_local();
+        let iam_policy_arn = iam_policy_arn(partition, account, IAM_POLICY_NAME);
+        let lacks_permissions = !may_change_role && !actual.attached_policies.contains(&iam_policy_arn);
         Self {
-            role_arn: match &actual.role {
-                Some(role) => role.arn.clone(),
-                None => format!("arn:{partition}:iam::{account}:role/{}", settings.role_name),
+            role_arn: match (&actual.role, policy) {
+                (_, Some(policy)) if lacks_permissions => policy.role_arn.clone(),
+                (Some(role), _) => role.arn.clone(),
+                (None, _) => format!("arn:{partition}:iam::{account}:role/{}", settings.role_name),
             },
             trust: trust(partition, account),
-            permissions_boundary: boundary.map(|boundary| {
-                if boundary.starts_with("arn:") {
-                    boundary.clone()
-                } else {
-                    iam_policy_arn(partition, account, boundary)
-                }
-            }),
-            iam_policy_arn: iam_policy_arn(partition, account, IAM_POLICY_NAME),
+            permissions_boundary,
+            may_change_role,
+            iam_policy_arn,
             iam_policy: iam_policy(partition, &actions),
             unused_actions: actions.iter().filter(|(_, is_used)| !is_used).map(|(action, _)| *action).collect(),
+            export_actions: actions
+                .iter()
+                .map(|(action, _)| *action)
+                .filter(|one| EXPORT_ACTIONS.contains(one))
+                .collect(),
             details,
             snapshot_lock: settings.snapshot_lock,
             volume_count: None,
             warnings,
         }
     }
+}
+
+/// The stack's boundary, unless the role must stay with another one or with none.
+fn boundary(
+    settings: &Settings,
+    partition: &str,
+    account: &str,
+    actual: &Actual,
+    has_consent: bool,
+    warnings: &mut Vec<String>,
+) -> Option<String> {
+    let default = iam_policy_arn(partition, "aws", DEFAULT_BOUNDARY);
+    let present = actual.role.as_ref().and_then(|role| role.permissions_boundary.as_ref());
+    match settings.permissions_boundary.as_deref() {
+        Some("none") => {
+            if present == Some(&default) {
+                warnings.push(format!(
+                    "The role {} still has the default permissions boundary, because converge may not remove one. \
+                     Remove it in IAM.",
+                    settings.role_name
+                ));
+            }
+            None
+        }
+        Some(name) => {
+            let arn = if name.starts_with("arn:") { name.to_owned() } else { iam_policy_arn(partition, account, name) };
+            // Any other boundary may be that of a stack in another Region.
+            (has_consent || present.is_none_or(|present| [&arn, &default].contains(&present))).then_some(arn)
+        }
+        None if present.is_some() => (present == Some(&default)).then_some(default),
+        None => (has_consent || actual.role.is_none()).then_some(default),
+    }
+}
+
+/// Whether an IAM policy allows an action by its name, and without any limit.
+fn allows(document: Option<&Value>, action: &str) -> bool {
+    fn listed(value: &Value) -> &[Value] {
+        value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+    }
+    let statements = document.map(|document| listed(&document["Statement"])).unwrap_or_default();
+    statements.iter().all(|statement| statement["Effect"] == "Allow")
+        && statements.iter().any(|statement| {
+            listed(&statement["Action"]).contains(&json!(action))
+                && listed(&statement["Resource"]).contains(&json!("*"))
+                && statement["Condition"].is_null()
+        })
 }
 
 /// The ARN of an IAM policy, whether it exists or not.

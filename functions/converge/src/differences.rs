@@ -66,7 +66,6 @@ type Fields = Vec<(String, String)>;
 /// Lists the changes in the order in which they have to be made.
 pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<ResourceChange> {
     let role = actual.role.as_ref().map(|role| {
-        // If the setting is empty, the role keeps its boundary.
         let boundary = &desired.permissions_boundary;
         let actual_boundary = boundary.as_ref().and(role.permissions_boundary.as_ref());
         differences(role_fields(&role.trust, actual_boundary), role_fields(&desired.trust, boundary.as_ref()))

@@ -1,10 +1,11 @@
 //! `converge` makes sure that the DLM policy that takes etcd's snapshots, and its IAM role, match the settings.
 //!
-//! It reads the actual resources, compares them with the desired ones, and corrects the differences. Until a person has
-//! allowed it, it only creates what is missing, and changes nothing that exists.
+//! It reads the actual resources, compares them with the desired ones, and corrects the differences. Some changes
+//! wait until a person agrees: see `decide`.
 
 mod alert;
 mod apply;
+mod decide;
 mod desired;
 mod differences;
 mod response;
@@ -12,8 +13,7 @@ mod response;
 mod tests;
 
 use desired::{Desired, IAM_POLICY_NAME, iam_policy_arn};
-use differences::{Operation, Resource, ResourceChange};
-use etcd_backup_aws::dlm::{self, ENABLED, Policy};
+use etcd_backup_aws::dlm::{self, Policy};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::iam::{self, Role};
 use etcd_backup_aws::{Aws, ec2, sns};
@@ -77,26 +77,20 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let account = &invocation.account;
     let iam_policy_arn = iam_policy_arn(partition, account, IAM_POLICY_NAME);
     let actual = read(&aws, &settings, &iam_policy_arn).await?;
-    let mut desired = Desired::new(&settings, partition, account, &actual);
-    let duplicate_tags = check_volumes(&aws, &mut desired, &invocation.shell).await;
-    let changes = differences::changes(&settings, &actual, &desired);
-    let ownership = ownership(&actual, &changes);
-    let action = requested.unwrap_or(match ownership {
-        Ownership::Managed => Action::Apply,
-        Ownership::NeedsConsent | Ownership::OtherPolicy => Action::Plan,
-    });
+    let mut decision = decide::decide(&settings, partition, account, &actual, requested);
+    let duplicate_tags = check_volumes(&aws, &mut decision.desired, &invocation.shell).await;
     let ours = actual.dlm_policies.first();
     let mut policy_id = ours.map(|policy| policy.id.clone());
-    if action == Action::Apply {
-        // The tag records the consent. If a later call fails, the scheduled runs continue.
-        if let Some(Policy { id, .. }) = ours.filter(|policy| !policy.is_adopted()) {
-            let region = &invocation.shell.region;
-            let arn = format!("arn:{partition}:dlm:{region}:{account}:policy/{id}");
-            dlm::adopt_policy(&aws, &arn).await?;
-        }
-        policy_id = apply::apply(&aws, &settings, &desired, &changes, policy_id).await?;
+    // The tags come first. If a later call fails, the scheduled runs continue with the adopted policy.
+    if let Some(policy) = ours.filter(|policy| decision.has_consent && !policy.missing_consent_tags().is_empty()) {
+        let arn = format!("arn:{partition}:dlm:{}:{account}:policy/{}", invocation.shell.region, policy.id);
+        dlm::tag_policy(&aws, &arn, policy.missing_consent_tags()).await?;
     }
-    let response = Response::new(action, ownership, &actual, desired, policy_id, changes, &invocation.shell);
+    if decision.action == Action::Apply {
+        policy_id = apply::apply(&aws, &settings, &decision.desired, &decision.changes, policy_id).await?;
+    }
+    let ownership = decision.ownership;
+    let response = Response::new(decision, &actual, policy_id, &invocation.shell);
     if is_from_aws
         && let Some(topic_arn) = &settings.alert_topic_arn
         && let Some(alert) = alert::alert(&invocation, &settings, ownership, &actual, &duplicate_tags, &response)
@@ -104,21 +98,6 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         sns::publish(&aws, topic_arn, &alert).await?;
     }
     Ok(response)
-}
-
-fn ownership(actual: &Actual, changes: &[ResourceChange]) -> Ownership {
-    let is_harmless = |change: &ResourceChange| match change.resource {
-        // A role without any policy is left over from a first run that was interrupted.
-        Resource::IamAttachment => actual.attached_policies.is_empty(),
-        _ => change.operation == Operation::Create,
-    };
-    let others = &actual.other_policies;
-    match actual.dlm_policies.first() {
-        Some(policy) if policy.is_adopted() => Ownership::Managed,
-        _ if others.iter().any(|other| other.state == ENABLED) => Ownership::OtherPolicy,
-        None if others.is_empty() && changes.iter().all(is_harmless) => Ownership::Managed,
-        _ => Ownership::NeedsConsent,
-    }
 }
 
 async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Result<Actual, AwsError> {

@@ -1,13 +1,14 @@
 //! The response to an invocation.
 
 use aws_sdk_dlm::types::Schedule;
-use etcd_backup_aws::dlm::{Policy, pairs};
+use etcd_backup_aws::dlm::{Destination, Policy, pairs};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
 use etcd_backup_core::format::{count, more, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::shell::Shell;
 use serde::Serialize;
 
+use crate::decide::Decision;
 use crate::desired::Desired;
 use crate::differences::{Operation, ResourceChange};
 use crate::{Action, Actual, Ownership};
@@ -21,9 +22,9 @@ pub struct Response {
     role_arn: String,
     changes: Vec<ResourceChange>,
     warnings: Vec<String>,
-    /// Whether a person must first decide about resources that existed before. Then the text has the command for that.
+    /// Whether something waits for a person's consent. Then the text has the command for that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    needs_decision: bool,
+    pub(crate) needs_decision: bool,
     /// The same as text, for people.
     pub(crate) text: String,
 }
@@ -42,17 +43,15 @@ impl Response {
         self.changes.iter().all(|change| change.operation == Operation::Create)
     }
 
-    pub(crate) fn new(
-        action: Action,
-        ownership: Ownership,
-        actual: &Actual,
-        desired: Desired,
-        policy_id: Option<String>,
-        changes: Vec<ResourceChange>,
-        shell: &Shell,
-    ) -> Self {
+    pub(crate) fn new(decision: Decision, actual: &Actual, policy_id: Option<String>, shell: &Shell) -> Self {
+        let Decision { action, ownership, desired, changes, needs_consent, has_consent } = decision;
         let (outcome, heading) = match action {
-            _ if changes.is_empty() => (Outcome::Unchanged, "Nothing to change."),
+            _ if changes.is_empty() && needs_consent.is_empty() => (Outcome::Unchanged, "Nothing to change."),
+            // The role has its permission from an earlier rule.
+            Action::Apply if changes.is_empty() => (Outcome::Changed, "Your consent is recorded."),
+            Action::Plan if changes.is_empty() => {
+                (Outcome::Drifted, "DLM already follows a rule that nobody has agreed to.")
+            }
             Action::Apply => (Outcome::Changed, "Changed:"),
             Action::Plan => (Outcome::Drifted, "To change:"),
         };
@@ -73,18 +72,11 @@ impl Response {
         {
             text += &locks_will_begin(mode);
         }
-        if outcome == Outcome::Drifted && ownership == Ownership::NeedsConsent {
-            text += &format!(
-                "\n\nNothing has been changed, because some resources existed before converge. {}",
-                how_to_adopt(shell)
-            );
-            if actual.role.is_some() && actual.dlm_policies.is_empty() {
-                text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
-            }
-            text += &format!("\n{}", more("migrate-from-terraform"));
+        let waits = !has_consent && !needs_consent.is_empty() && ownership != Ownership::OtherPolicy;
+        if waits {
+            text += &ask_for_consent(&needs_consent, ownership, actual, shell);
         }
-        let needs_decision =
-            outcome == Outcome::Drifted && (ownership == Ownership::NeedsConsent || !actual.other_policies.is_empty());
+        let needs_decision = waits || outcome == Outcome::Drifted && !actual.other_policies.is_empty();
         Self { action, outcome, policy_id, role_arn: desired.role_arn, changes, warnings, needs_decision, text }
     }
 }
@@ -99,6 +91,7 @@ fn overview(policy_id: &str, desired: &Desired) -> String {
         ("Volumes", format!("{number} with the tag {}", tags.join(" or "))),
     ];
     rows.extend(desired.details.schedules().iter().filter_map(schedule_row));
+    rows.extend(Destination::all(&desired.details).iter().map(|destination| ("Rule", destination.to_string())));
     rows.push(("Role", desired.role_arn.rsplit('/').next().unwrap_or_default().to_owned()));
     rows.iter().map(|(label, text)| format!("\n  {label:7}  {text}")).collect()
 }
@@ -127,13 +120,17 @@ fn locks_will_begin(mode: LockMode) -> String {
     )
 }
 
-/// How to allow the changes of resources that existed before.
-fn how_to_adopt(shell: &Shell) -> String {
-    format!(
-        "If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it \
-         corrects these resources every hour, and only DLM can use the role:\n{}",
+fn ask_for_consent(sentences: &[String], ownership: Ownership, actual: &Actual, shell: &Shell) -> String {
+    let mut text = format!(
+        "\n\nThis waits for your consent:\n- {}\nTo agree to all of it:\n{}",
+        sentences.join("\n- "),
         shell.converge_and_apply()
-    )
+    );
+    if actual.role.is_some() && actual.dlm_policies.is_empty() {
+        text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
+    }
+    let topic = if ownership == Ownership::Managed { "settings" } else { "migrate-from-terraform" };
+    format!("{text}\n{}", more(topic))
 }
 
 fn warnings(actual: &Actual, shell: &Shell) -> Vec<String> {

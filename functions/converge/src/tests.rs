@@ -8,15 +8,20 @@ use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::decide::{Decision, decide};
 use crate::desired::Desired;
-use crate::{Action, Actual, Ownership, Response, differences, ownership};
+use crate::{Action, Actual, Ownership, Response};
 
 fn settings() -> Settings {
     Settings::read(&|_| None).unwrap()
 }
 
 fn desired(actual: &Actual) -> Desired {
-    Desired::new(&settings(), "aws", "123456789012", actual)
+    Desired::new(&settings(), "aws", "123456789012", actual, true)
+}
+
+fn decision(settings: &Settings, actual: &Actual) -> Decision {
+    decide(settings, "aws", "123456789012", actual, Some(Action::Plan))
 }
 
 fn nothing() -> Actual {
@@ -28,7 +33,11 @@ fn converged() -> Actual {
     let desired = desired(&nothing());
     let created = Timestamp::UNIX_EPOCH;
     Actual {
-        role: Some(Role { arn: desired.role_arn.clone(), trust: desired.trust, permissions_boundary: None }),
+        role: Some(Role {
+            arn: desired.role_arn.clone(),
+            trust: desired.trust,
+            permissions_boundary: desired.permissions_boundary,
+        }),
         attached_policies: vec![desired.iam_policy_arn],
         iam_policy: Some(desired.iam_policy),
         dlm_policies: vec![Policy {
@@ -57,11 +66,7 @@ fn plan(change: impl FnOnce(&mut Actual)) -> String {
 }
 
 fn plan_with(settings: &Settings, actual: &Actual) -> String {
-    let desired = Desired::new(settings, "aws", "123456789012", actual);
-    let changes = differences::changes(settings, actual, &desired);
-    let ownership = ownership(actual, &changes);
-    let shell = Shell::new("eu-west-2".to_owned());
-    Response::new(Action::Plan, ownership, actual, desired, None, changes, &shell).text
+    Response::new(decision(settings, actual), actual, None, &Shell::new("eu-west-2".to_owned())).text
 }
 
 fn plan_for_policy(change: impl FnOnce(&mut Policy)) -> String {
@@ -209,6 +214,12 @@ fn only_a_configured_permissions_boundary_replaces_another() {
     To change:
       update iam-role "dlm-lifecycle-role"
         permissions_boundary: arn:aws:iam::123456789012:policy/old → arn:aws:iam::123456789012:policy/new
+
+    This waits for your consent:
+    - DLM's role gets the permissions boundary new, which limits all its policies.
+    To agree to all of it:
+    etcd-backup converge --yes --region eu-west-2
+    More: etcd-backup explain settings
     "#);
 }
 
@@ -288,6 +299,12 @@ fn the_hourly_schedule_is_removed_if_it_is_switched_off() {
         Hourly etcd snapshots, tags_to_add: SnapshotCreator=DLM → (none)
 
     Warning: DLM never deletes the snapshots of a schedule that was removed. Delete those of the schedule "Hourly etcd snapshots" when you don't need them any more.
+
+    This waits for your consent:
+    - The settings remove the schedule "Hourly etcd snapshots".
+    To agree to all of it:
+    etcd-backup converge --yes --region eu-west-2
+    More: etcd-backup explain settings
     "#);
 }
 
@@ -358,9 +375,56 @@ fn nothing_that_exists_is_changed_without_consent() {
     for (case, expected, changes) in cases {
         let mut actual = converged();
         changes.iter().for_each(|change| change(&mut actual));
-        let changes = differences::changes(&settings(), &actual, &desired(&actual));
+        let Decision { changes, ownership, .. } = decision(&settings(), &actual);
         assert!(!changes.is_empty(), "{case}");
-        assert_eq!(ownership(&actual, &changes) == Ownership::Managed, expected, "{case}");
+        assert_eq!(ownership == Ownership::Managed, expected, "{case}");
+    }
+}
+
+#[test]
+fn no_setting_shortens_a_retention_without_consent() {
+    let read = |values: [i32; 3]| {
+        let names = ["INTERVAL_HOURS", "RETAIN_COUNT", "HOURLY_RETAIN_COUNT"];
+        Settings::read(&|name| Some(values[names.iter().position(|one| *one == name)?].to_string())).unwrap()
+    };
+    let details = |values| decision(&read(values), &nothing()).desired.details;
+    let mut actual = converged();
+    actual.dlm_policies[0].details = details([12, 28, 24]);
+    actual.dlm_policies[0].state = "DISABLED".to_owned();
+    for (wanted, meanwhile) in [
+        ([12, 30, 48], [12, 30, 48]),
+        ([6, 56, 24], [6, 56, 24]),
+        ([12, 27, 48], [12, 28, 48]),
+        ([12, 30, 23], [12, 30, 24]),
+        ([12, 28, 0], [12, 28, 24]),
+        ([6, 55, 24], [12, 55, 24]),
+        ([1, 28, 24], [12, 28, 24]),
+        ([24, 14, 24], [24, 28, 24]),
+    ] {
+        let decision = decide(&read(wanted), "aws", "123456789012", &actual, None);
+        assert_eq!((decision.action, decision.desired.details), (Action::Apply, details(meanwhile)), "{wanted:?}");
+        assert_eq!(decision.needs_consent.is_empty(), wanted == meanwhile, "{wanted:?}");
+    }
+    let weeks = RetainRule::builder().interval(2).interval_unit("WEEKS".into()).build();
+    schedules(&mut actual.dlm_policies[0].details).iter_mut().for_each(|one| one.retain_rule = Some(weeks.clone()));
+    assert!(decision(&read([6, 2, 1]), &actual).needs_consent.is_empty());
+    let meanwhile = decide(&read([12, 2, 0]), "aws", "123456789012", &actual, None).desired;
+    assert_eq!(meanwhile.details, actual.dlm_policies[0].details);
+}
+
+#[test]
+fn a_limited_permission_to_copy_is_never_widened() {
+    for (field, value, is_kept) in [
+        ("Sid", json!("Copy"), true),
+        ("Effect", json!("Deny"), false),
+        ("Action", json!("ec2:*"), false),
+        ("Resource", json!("arn:aws:ec2:eu-west-1::snapshot/*"), false),
+        ("Condition", json!({"StringEquals": {"aws:RequestedRegion": "eu-west-1"}}), false),
+    ] {
+        let mut statement = json!({"Effect": "Allow", "Action": "ec2:CopySnapshot", "Resource": "*"});
+        statement[field] = value;
+        let actual = Actual { iam_policy: Some(json!({"Statement": statement})), ..converged() };
+        assert_eq!(desired(&actual).iam_policy.to_string().contains("CopySnapshot"), is_kept, "{field}");
     }
 }
 
@@ -375,7 +439,7 @@ fn only_policies_for_etcd_volumes_prevent_ours() {
     let mut actual = converged();
     actual.dlm_policies[0].tags.clear();
     actual.other_policies = vec![other_policy()];
-    assert_eq!(ownership(&actual, &[]), Ownership::OtherPolicy);
+    assert_eq!(decision(&settings(), &actual).ownership, Ownership::OtherPolicy);
 }
 
 #[test]
@@ -387,7 +451,9 @@ fn without_consent_the_plan_says_how_to_continue() {
 
     When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one after a loss for 90 days. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
-    Nothing has been changed, because some resources existed before converge. If Terraform manages them, first remove them from its state. Then let converge make the changes. From then on, it corrects these resources every hour, and only DLM can use the role:
+    This waits for your consent:
+    - converge adopts resources that existed before it. If Terraform manages them, first remove them from its state. From then on, converge corrects them every hour, and only DLM can use the role.
+    To agree to all of it:
     etcd-backup converge --yes --region eu-west-2
     More: etcd-backup explain migrate-from-terraform
     "#);

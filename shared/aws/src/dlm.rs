@@ -1,5 +1,7 @@
 //! DLM (Amazon Data Lifecycle Manager): the policy that takes the snapshots.
 
+mod consent;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_config::retry::RetryConfig;
@@ -17,6 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::consent::Destination;
 use crate::Aws;
 use crate::ec2::timestamp;
 use crate::error::{aws_error, incomplete, none_if};
@@ -233,16 +236,16 @@ pub fn our_schedule<'a>(schedules: &'a [Schedule], name: &str) -> Option<&'a Sch
     schedules.iter().find(|schedule| schedule.name() == Some(name))
 }
 
-/// Adds our tag to a policy.
+/// Adds tags to a policy.
 ///
 /// # Errors
 ///
 /// `ResourceNotFoundException` if the policy is missing.
-pub async fn adopt_policy(aws: &Aws, arn: &str) -> Result<(), AwsError> {
+pub async fn tag_policy(aws: &Aws, arn: &str, tags: Tags) -> Result<(), AwsError> {
     aws.dlm()
         .tag_resource()
         .resource_arn(arn)
-        .tags(MANAGED_BY.0, MANAGED_BY.1)
+        .set_tags(Some(tags.into_iter().collect()))
         .send()
         .await
         .map(drop)

@@ -50,6 +50,13 @@ pub struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
+    /// The hourly schedule beside this one.
+    pub fn hourly(&self, retain_count: i32) -> Self {
+        // If two schedules of a policy coincide, DLM only takes one snapshot (EBS user guide).
+        let start_time = self.start_time.wrapping_add(SignedDuration::from_mins(30));
+        Self { name: HOURLY_SCHEDULE_NAME, interval_hours: 1, start_time, retain_count }
+    }
+
     /// The time between two runs.
     pub fn interval(&self) -> SignedDuration {
         SignedDuration::from_hours(self.interval_hours.into())

@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use jiff::SignedDuration;
-
 use crate::bail;
 use crate::cluster::tags;
 use crate::cluster::tags::Tags;
-use crate::dlm::{HOURLY_SCHEDULE_NAME, INTERVALS_HOURS, SCHEDULE_NAME, SnapshotSchedule, read_time};
+use crate::dlm::{INTERVALS_HOURS, SCHEDULE_NAME, SnapshotSchedule, read_time};
 use crate::error::Error;
 use crate::ids::is_name;
 use crate::lock::LockMode;
@@ -30,7 +28,8 @@ pub struct Settings {
     pub snapshot_lock: Option<LockMode>,
     /// `ROLE_NAME`: the IAM role that DLM assumes.
     pub role_name: String,
-    /// `PERMISSIONS_BOUNDARY`: the name or ARN of an IAM policy that limits the role.
+    /// `PERMISSIONS_BOUNDARY`: the name or ARN of an IAM policy that limits the role, or `none`. Without it, AWS's
+    /// policy for DLM does.
     pub permissions_boundary: Option<String>,
     /// `ALERT_TOPIC_ARN`: the SNS topic for alerts.
     pub alert_topic_arn: Option<String>,
@@ -67,13 +66,7 @@ impl Settings {
             start_time: read.value("START_TIME", "06:00", "a time in UTC, for example 06:00", read_time)?,
             retain_count: read.count("RETAIN_COUNT", "14", 2..=1000)?,
         };
-        let hourly = SnapshotSchedule {
-            name: HOURLY_SCHEDULE_NAME,
-            interval_hours: 1,
-            // If two schedules of a policy coincide, DLM only takes one snapshot (EBS user guide).
-            start_time: daily.start_time.wrapping_add(SignedDuration::from_mins(30)),
-            retain_count: read.count("HOURLY_RETAIN_COUNT", "24", 0..=1000)?,
-        };
+        let hourly = daily.hourly(read.count("HOURLY_RETAIN_COUNT", "24", 0..=1000)?);
         Ok(Self {
             daily,
             hourly: (hourly.retain_count > 0 && daily.interval_hours > 1).then_some(hourly),
@@ -102,7 +95,7 @@ impl Settings {
             })?,
             permissions_boundary: read.optional(
                 "PERMISSIONS_BOUNDARY",
-                "the name or the ARN of an IAM policy",
+                "the name or the ARN of an IAM policy, or none",
                 |text| match text.strip_prefix("arn:") {
                     Some(rest) => rest.contains(":iam::") && rest.contains(":policy/"),
                     None => text.split('/').all(|part| is_name(part, 1..=128, IAM_SPECIAL)),

@@ -23,6 +23,9 @@ from .ec2 import matches
 if TYPE_CHECKING:
     from .aws import EmulatedAws
 
+# Each account has this policy, but moto doesn't load those of AWS.
+POLICY_FOR_DLM = "arn:aws:iam::aws:policy/service-role/AWSDataLifecycleManagerServiceRole"
+
 
 def describe_groups(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     """Lists autoscaling groups. moto's own version is slow, and ignores unknown filters."""
@@ -133,7 +136,7 @@ def create_role(aws: "EmulatedAws", call: Call) -> Answer:
     if call.operation == "CreateRole" and not aws.demanded_role_tags <= tags:
         raise AwsError("AccessDenied", "iam:CreateRole is denied by a service control policy.", 403)
     boundary = call.parameters.get("PermissionsBoundary")
-    if boundary and boundary not in iam_backends[aws.account]["aws"].managed_policies:
+    if boundary and boundary not in (POLICY_FOR_DLM, *iam_backends[aws.account]["aws"].managed_policies):
         raise AwsError("NoSuchEntity", f"Scope ARN: {boundary} does not exist or is not attachable.", 404)
     return answer_by_moto(call)
 

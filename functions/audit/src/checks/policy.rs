@@ -3,6 +3,7 @@
 use etcd_backup_aws::dlm::{ENABLED, Policy};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
 use etcd_backup_core::format::{short_list, utc};
+use etcd_backup_core::shell::ShellCommand;
 
 use super::snapshots::lacks_snapshot;
 use crate::cluster::AuditedCluster;
@@ -46,8 +47,15 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
     };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
-    let finding = finding(Kind::PolicyMissing, message, format!("{advice}:\n{}", context.shell.converge_and_apply()));
+    let finding = finding(Kind::PolicyMissing, message, format!("{advice}:\n{}", correct_policy(context)));
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
+}
+
+/// The command that corrects the policy. It only shows the changes if `--yes` would agree to more than that.
+pub fn correct_policy(context: &Context) -> ShellCommand {
+    let is_harmless =
+        context.account.policy().is_none_or(|policy| policy.awaiting_consent(context.settings).is_empty());
+    if is_harmless { context.shell.converge_and_apply() } else { context.shell.converge() }
 }
 
 pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
@@ -67,6 +75,19 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let next_step = format!(
             "See what converge would change:\n{show}\nIf Terraform doesn't manage it any more, apply that:\n{apply}"
         );
+        findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
+    }
+    // Without a stack, the settings are only the defaults, and nobody has asked for a lower retention.
+    let settings = context.settings;
+    let waiting = policy.awaiting_consent(&if settings.is_local() {
+        policy.keeping_retention(settings)
+    } else {
+        settings.clone()
+    });
+    if policy.is_adopted() && !waiting.is_empty() {
+        let message = format!("converge waits for your consent. {}", waiting.join(" "));
+        let (show, apply) = (context.shell.converge(), context.shell.converge_and_apply());
+        let next_step = format!("See what converge would change:\n{show}\nOnly if that is intended, agree:\n{apply}");
         findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step));
     }
     for Policy { id, .. } in others {

@@ -218,7 +218,7 @@ fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> String
     let by_tags = found.iter().map(|(_, one, tags)| (tags, one.id.as_str())).into_group_map().into_iter().sorted();
     let commands = by_tags.map(|(tags, ids)| create_tags(context.shell, ids, tags)).join("\n");
     if is_policy_wrong {
-        let apply = context.shell.converge_and_apply();
+        let apply = super::policy::correct_policy(context);
         return format!(
             "The DLM policy doesn't add these tags. Correct it first:\n{apply}\nThen tag the snapshots:\n{commands}"
         );
