@@ -43,6 +43,12 @@ def test_each_statement_of_a_topic_policy_has_its_own_sid():
     assert len(set(re.findall(r'"Sid": "(\w+)"', block))) == block.count('"Effect"') > 1
 
 
+def test_no_deployment_sets_a_parameter_back():
+    """SAM only keeps the stack's values for the parameters that it neither asks for nor finds in its file."""
+    assert not [block for block in ALL_BLOCKS if "--guided" in block]
+    assert "parameter_overrides" not in (ROOT / "samconfig.toml").read_text()
+
+
 def test_every_block_is_valid(shell):
     for block in ALL_BLOCKS:
         subprocess.run([shell, "-n", "-c", block], check=True)
