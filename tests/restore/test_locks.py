@@ -111,7 +111,7 @@ def test_only_a_lower_retention_leaves_orphans(aws):
     assert len(snapshots_of(aws, volume)) == 5
 
     last = snapshots_of(aws, volume)[-1]
-    aws.invoke("converge", {}, settings={"RETAIN_COUNT": "2"})
+    aws.invoke("converge", {"action": "apply"}, settings={"RETAIN_COUNT": "2"})
     aws.advance(days=6)
     assert not locks(aws) and last in snapshots_of(aws, volume)[:-2]
 
@@ -225,7 +225,7 @@ def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
     [finding], [summary] = audit["findings"], audit["clusters"]
     assert (finding["kind"], finding["severity"]) == ("lock_failed", "warning") and refusal in finding["message"]
     assert summary["restorable"] and summary["last_drill"]["seconds"] is not None
-    assert ("were not looked at" in ask(aws, cluster, "list")["text"]) == ("Describe" in action)
+    assert ("are unknown" in ask(aws, cluster, "list")["text"]) == ("Describe" in action)
 
     cluster.lose_volumes()
     check(aws, days=1)

@@ -240,11 +240,8 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
         (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".into()),
         (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,
-            advice!(
-                "its newest good backup has the data of {}, and newer things would go. First take a backup:",
-                utc(at)
-            )
-            .command(shell.etcd_backup("backup", cluster)),
+            advice!("that would delete data newer than its last good backup, from {}. First take a backup:", utc(at))
+                .command(shell.etcd_backup("backup", cluster)),
         ),
     };
     Failure::new(kind, advice!("Nothing of {cluster} is deleted, because").and(why).topic("costs"))
@@ -284,9 +281,9 @@ impl Plan {
         let Some(newest) = self.delete.iter().map(|item| item.at).max() else {
             return text;
         };
-        text += &format!("\n\nThe newest that is deleted is from {}.\n", utc(newest));
+        text += &format!("\n\nThe newest item to delete is from {}.\n", utc(newest));
         text += &match &self.backup {
-            Some(Backup { id, at, .. }) => format!("A good backup of {} stays: {id}", utc(*at)),
+            Some(Backup { id, at, .. }) => format!("A good backup from {} stays: {id}", utc(*at)),
             None => "The cluster was deleted, so these are its last backups. Without them, and without the private \
                      keys in them, it may never come back."
                 .to_owned(),

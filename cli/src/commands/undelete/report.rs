@@ -59,6 +59,7 @@ impl Report<'_> {
         let topic = has_special.then(|| vec![Advice::default().topic("undo-a-deletion").to_string()]);
         let parts = [
             [self.offered(), self.restores(), self.left_to_kubernetes(), self.in_the_way(), self.left_out()].concat(),
+            self.not_yet_deleted(),
             self.begin_earlier(),
             self.other_versions(),
             self.namespace(),
@@ -149,7 +150,7 @@ impl Report<'_> {
         let mut lines = under("Left out:", self.grouped(notes).map(|line| format!("  {line}")));
         let mut reasons = objects.map(|one| &one.reason);
         if reasons.any(|reason| matches!(reason, LeftOutReason::Unreadable(Unreadable::Encrypted))) {
-            lines.push("etcd-backup doesn't decrypt objects. Create them anew, or use restore --at.".into());
+            lines.push("etcd-backup doesn't decrypt objects. Create them again, or use restore --at.".into());
         }
         lines
     }

@@ -111,7 +111,7 @@ impl BackupError {
             Self::Doubtful(doubtful) => doubtful
                 .text(request)
                 .and(doubtful.earlier.is_none().then_some("There is no good backup of the earlier cluster."))
-                .then("To use the newest backup all the same:")
+                .then("To use the newest backup anyway:")
                 .command(request.with_backup(&doubtful.backup.id)),
             Self::UnknownBackup(id, failure) => {
                 advice!("backup: {cluster} has no backup {id}, or this account may not use it. To see all backups:")

@@ -39,16 +39,18 @@ impl BackupWarning {
         match self {
             Self::Doubtful(doubtful) => doubtful.text(request).topic("BackupDoubtful"),
             Self::PassedOver(at, unusable) => {
-                advice!("The backup of {at} is used, because newer ones can't be:\n{unusable}")
+                advice!("The backup from {at} is used, because newer ones can't be:\n{unusable}")
             }
             Self::OlderUnreadable(unusable) => advice!(
                 "Check the contents. etcd may have lost its data before this backup, and older ones can't be \
                  read:\n{unusable}"
             ),
-            Self::NoReplay(at, why) => advice!("The backup of {at} is used, which is the newest one before that time.")
-                .and(why.text(cluster, shell)),
+            Self::NoReplay(at, why) => {
+                advice!("The backup from {at} is used, which is the newest one before that time.")
+                    .and(why.text(cluster, shell))
+            }
             Self::ReplayEndsEarly(at) => advice!(
-                "This is the state of {at}, because etcd's log has no later change that is proven to be from before \
+                "This is the state at {at}, because etcd's log has no later change that is proven to be from before \
                  the time that you named."
             ),
             Self::Faulty(fault) => advice!(
@@ -152,8 +154,8 @@ impl Doubtful {
             advice!("To use the last backup of the earlier cluster, from {at}:").command(command)
         });
         advice!(
-            "The backup of {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data \
-             and began anew.",
+            "The backup from {} belongs to another Kubernetes cluster than those before it. etcd probably lost its data \
+             and started again empty.",
             self.backup.at
         )
         .and(instead)

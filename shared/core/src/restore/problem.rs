@@ -77,7 +77,7 @@ pub enum Outdated {
     OtherRestore,
     #[strum(to_string = "was made when the members had other volumes")]
     OtherVolumes,
-    #[strum(to_string = "has a backup that no longer exists, can't be read, or has other data by now")]
+    #[strum(to_string = "has a backup that no longer exists, can't be read, or has changed")]
     OtherData,
     #[strum(to_string = "is for a file that has changed since")]
     FileChanged,
@@ -239,6 +239,9 @@ impl Problem {
             )
             .command(shell.detach(id, instance)),
             Self::ControlPlane(obstacles) => obstacles.lines(|obstacle| obstacle.text(shell)),
+            Self::PlanOutdated(event, id, why @ Outdated::OtherData) => {
+                advice!("The plan {id} {why}.").and(offer_other_backup(event, shell))
+            }
             Self::PlanOutdated(event, id, why) => {
                 advice!("The plan {id} {why}. To make a new one:").command(event.command(shell))
             }
@@ -273,11 +276,10 @@ impl Problem {
                  newest backup would do:"
             )
             .command(shell.plan(cluster)),
-            Self::BackupChanged(unusable) => advice!(
-                "The backup can't be read any more, or has other data than at the time of the plan. {unusable}\nMake a \
-                 new plan, and apply it:"
-            )
-            .command(event.command(shell)),
+            Self::BackupChanged(unusable) => {
+                advice!("The backup can't be read any more, or has changed since the plan was made. {unusable}")
+                    .then(offer_other_backup(event, shell))
+            }
             Self::DataRefused(reason) => advice!("The data can't be put on a new volume: {}", sanitize(reason)),
             Self::VolumesFailed(keys, kms_keys) if kms_keys.is_empty() => advice!(
                 "The new volumes of {} or their snapshots have failed or no longer exist. The next attempt creates \
@@ -296,6 +298,12 @@ impl Problem {
             ),
         }
     }
+}
+
+/// Offers the same plan without the backup that it has named.
+fn offer_other_backup(event: &Event, shell: &Shell) -> Advice {
+    let command = Event { backup: None, ..event.clone() }.command(shell);
+    advice!("Make a new plan, and check the time of its backup:").command(command)
 }
 
 /// Offers the same plan with `copy`.
