@@ -49,7 +49,7 @@ impl<'de> Deserializer<'de> for &mut Tracer {
     type Error = Error;
 
     forward_to_deserialize_any! {
-        i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf bool unit unit_struct newtype_struct
+        i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf bool unit unit_struct
         tuple_struct identifier ignored_any
     }
 
@@ -68,6 +68,10 @@ impl<'de> Deserializer<'de> for &mut Tracer {
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         self.wanted = type_name::<V::Value>();
         visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(1, visitor)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
