@@ -12,7 +12,7 @@ use etcd_backup_aws::{Aws, log, profile, sts};
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::{AwsError, Cause, ErrorKind};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Stage, Status};
+use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::S3Prefix;
@@ -49,6 +49,17 @@ impl Function {
             Self::Converge => "etcd-backup-converge",
             Self::Restore => "etcd-backup-restore",
         }
+    }
+
+    /// Reads a response into its type, so that a missing field is an error, and never good news.
+    pub fn read<Response: DeserializeOwned>(self, response: Value) -> Result<Response, Failure> {
+        serde_json::from_value(response).map_err(|error| {
+            let message = format!(
+                "The response of {} can't be read: {error}. Use the same version of etcd-backup as the stack.",
+                self.name()
+            );
+            Failure::new(ErrorKind::AwsError, message)
+        })
     }
 }
 
@@ -153,7 +164,7 @@ impl<'a> Client<'a> {
     /// Fails if the stack has an unfinished restore of a cluster. With `--local`, the stack needn't answer.
     pub async fn check_stack_is_idle(&self, cluster: &ClusterName) -> Result<(), Failure> {
         let event = Event::new(Action::Status, cluster);
-        let latest = match self.invoke(Function::Restore, &json!(event)).await {
+        let latest = match self.status_in_stack(&json!(event)).await {
             Err(failure) if failure.is(ErrorKind::RestoreNotFound) => None,
             Err(_) if self.options.local => {
                 self.ui
@@ -162,8 +173,7 @@ impl<'a> Client<'a> {
             }
             response => response?,
         };
-        let stage = latest.and_then(|status| serde_json::from_value(status["stage"].clone()).ok());
-        if !stage.is_some_and(Stage::is_unfinished) {
+        if latest.is_none_or(|status| !status.stage.is_unfinished()) {
             return Ok(());
         }
         let message = advice!(
@@ -171,6 +181,11 @@ impl<'a> Client<'a> {
         )
         .command(event.command(&self.aws.shell()));
         Err(Failure::new(ErrorKind::RestoreInProgress, message))
+    }
+
+    /// Sends an event for a status to the stack. `None` if there is no stack.
+    pub async fn status_in_stack(&self, event: &Value) -> Result<Option<Status>, Failure> {
+        Function::Restore.read(self.invoke(Function::Restore, event).await?.unwrap_or_default())
     }
 
     /// Lets a function handle an event, and returns its response.
@@ -186,13 +201,7 @@ impl<'a> Client<'a> {
         } else {
             Box::pin(self.handle_here(function, event)).await?
         };
-        serde_json::from_value(response).map_err(|error| {
-            let message = format!(
-                "The response of {} can't be read: {error}. Use the same version of etcd-backup as the stack.",
-                function.name()
-            );
-            Failure::new(ErrorKind::AwsError, message)
-        })
+        function.read(response)
     }
 
     /// Invokes the stack's function. `None` if it doesn't exist.

@@ -18,12 +18,11 @@ use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
 use etcd_backup_core::format::{count, short_list, utc};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, Event, Stage};
+use etcd_backup_core::restore::{Action, Event, Status};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{Span, SpanRelativeTo, Timestamp};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::decide::{Decision, Facts, Item, PruneReason, Refusal, Request, Resource, decide};
@@ -184,17 +183,18 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
 
 /// Asks the stack, and the file on this computer. With `--local`, the stack needn't answer.
 async fn has_unfinished_restore(cluster: &ClusterName, client: &Client<'_>) -> Result<bool, Failure> {
-    let is_unfinished = |response: Result<Value, Failure>| match response {
-        Ok(status) => Ok(Stage::deserialize(&status["stage"]).is_ok_and(Stage::is_unfinished)),
+    let is_unfinished = |response: Result<Option<Status>, Failure>| match response {
+        Ok(status) => Ok(status.is_some_and(|status| status.stage.is_unfinished())),
         Err(failure) if failure.is(ErrorKind::RestoreNotFound) => Ok(false),
         Err(failure) => Err(failure),
     };
     let status = json!(Event::new(Action::Status, cluster));
-    let of_stack = match is_unfinished(client.invoke(Function::Restore, &status).await.map(Option::unwrap_or_default)) {
+    let of_stack = match is_unfinished(client.status_in_stack(&status).await) {
         Err(_) if client.local_shell().is_local => false,
         answer => answer?,
     };
-    Ok(of_stack || is_unfinished(client.handle_here(Function::Restore, status).await)?)
+    let read = |response| Function::Restore.read(response);
+    Ok(of_stack || is_unfinished(client.handle_here(Function::Restore, status).await.and_then(read))?)
 }
 
 fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client: &Client<'_>) -> Failure {
