@@ -148,6 +148,9 @@ class Day:
             self.expect("restore_unfinished")
 
     def fail_drill(self):
+        """After the daily run, which would repeat it."""
+        self.wait_until(7, 10)
+        self.aws.invoke("restore", SCHEDULED_EVENT)
         self.choose(self.small)
         quota = self.aws.fail("ec2", "CreateVolume", count=99, code="VolumeLimitExceeded", status=400)
         assert ask(self.aws, self.cluster, "drill")["problem"]
