@@ -122,7 +122,7 @@ def test_nothing_else_is_advised_until_the_state_store_is_repaired(aws, cluster,
     _, text = audit(aws)
     assert "\nkops update cluster" not in text
     store.follow(text, tmp_path)
-    assert "\nkops update cluster" in invoke_offered(aws, text.partition("Then ask again")[2])["text"]
+    assert "one-lost-member" in invoke_offered(aws, text.partition("Then ask again")[2])["text"]
 
 
 def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
@@ -215,14 +215,14 @@ def test_old_backups_are_found(aws, cluster):
         if file.endswith(("_etcd_backup.meta", "etcd.backup.gz")):
             store.lose(file.removeprefix(store.folder))
     store.write("2026-11-20T06:00:12Z-000042/_etcd_backup.meta")
-    [found], text = audit(aws)
-    assert "The newest is from 2026-11-20 06:00 UTC" in found
+    text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
+    assert "backups_stopped" in text and "The newest is from 2026-11-20 06:00 UTC" in text
     log = 'kubectl() { echo "GRPC server listening"; echo "$@: backup failed"; }'
     assert run_commands(aws, f"{log}\n{text}", "kubectl").endswith("k8s-app=etcd-manager-main: backup failed\n")
 
 
-@pytest.mark.parametrize(("interval", "hours"), [(None, 2), ("15m0s", 2), ("1h0m0s", 4)])
-def test_backups_are_overdue_after_two_hours_or_four_intervals(aws, cluster, interval, hours):
+@pytest.mark.parametrize(("interval", "minutes"), [(None, 45), ("15m0s", 45), ("1h0m0s", 180)])
+def test_backups_are_overdue_after_three_intervals(aws, cluster, interval, minutes):
     store = SETTINGS["STATE_STORE"]
     Store(aws, cluster)
     cluster.write_spec(store)
@@ -233,7 +233,7 @@ def test_backups_are_overdue_after_two_hours_or_four_intervals(aws, cluster, int
             etcd_cluster["manager"] = {"backupInterval": interval}
         s3.put_object(**file, Body=yaml.dump(spec))
     cluster.back_up_by_kops(store)
-    aws.advance(minutes=hours * 60 - 5)
+    aws.advance(minutes=minutes - 5)
     overdue = f"has stopped making backups of main of {cluster.name}"
     assert overdue not in aws.invoke("audit", {}, settings=SETTINGS)["text"]
     aws.advance(minutes=10)
