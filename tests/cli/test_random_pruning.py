@@ -52,6 +52,7 @@ class Life:
         second = daily | {"Name": f"Every {hours} hours", "RetainRule": {"Count": count}}
         second["CreateRule"] = {"Interval": hours, "IntervalUnit": "HOURS", "Times": ["03:00"]}
         details = self.policy.details | {"Schedules": self.random.choice([[daily], [daily, second], [daily, second]])}
+        self.aws.advance(seconds=1)  # after two changes at the same instant, the emulated DLM runs twice
         self.aws.boto("dlm").update_lifecycle_policy(PolicyId=self.policy.id, PolicyDetails=details)
 
     def kept_by_schedules(self, in_use):
