@@ -75,7 +75,9 @@ Parameters:
   PermissionsBoundary:
     Type: String
     Default: ''
-    Description: Optional. Name or ARN of an IAM policy, which is set as permissions boundary on all roles.
+    Description: >-
+      Optional. Name or ARN of an IAM policy, which is set as permissions boundary on all roles. Without it, only DLM's role
+      gets one: AWS's policy AWSDataLifecycleManagerServiceRole. With the word none, no role gets one.
   AuditSchedule:
     Type: String
     Default: cron(0 8 * * ? *)
@@ -103,7 +105,8 @@ Parameters:
 Conditions:
   HasOwnTopic: !Equals [!Ref AlertTopicArn, '']
   HasAlertEmail: !And [!Condition HasOwnTopic, !Not [!Equals [!Ref AlertEmail, '']]]
-  HasBoundary: !Not [!Equals [!Ref PermissionsBoundary, '']]
+  LimitsDlmRole: !Not [!Equals [!Ref PermissionsBoundary, none]]
+  HasBoundary: !And [!Condition LimitsDlmRole, !Not [!Equals [!Ref PermissionsBoundary, '']]]
   IsBoundaryArn: !Equals [!Select [0, !Split [':', !Ref PermissionsBoundary]], arn]
   HasKmsKeys: !Not [!Equals [!Join ['', !Ref KmsKeyArns], '']]
   HasStateStore: !Not [!Equals [!Ref StateStore, none]]
@@ -144,7 +147,16 @@ Globals:
 Resources:
   ConvergeFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: converge}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: converge}
+      checkov:
+        skip:
+          - {id: CKV_AWS_111, comment: Its role creates or adopts a DLM policy whose id is unknown here.}
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-converge
       Description: Keeps the DLM policy and its IAM role as configured
@@ -177,11 +189,13 @@ Resources:
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${RoleName}
                 - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:role/*/${RoleName}
               Condition: !If
-                - HasBoundary
+                - LimitsDlmRole
                 - StringEquals:
-                    iam:PermissionsBoundary:
-                      - !Ref PermissionsBoundary
-                      - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                    iam:PermissionsBoundary: !If
+                      - HasBoundary
+                      - - !Ref PermissionsBoundary
+                        - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                      - !Sub arn:${AWS::Partition}:iam::aws:policy/service-role/AWSDataLifecycleManagerServiceRole
                 - !Ref AWS::NoValue
             - Effect: Allow
               Action: iam:AttachRolePolicy
@@ -191,10 +205,12 @@ Resources:
               Condition:
                 ArnEquals: {iam:PolicyARN: !Sub 'arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/dlm-policy'}
                 StringEquals: !If
-                  - HasBoundary
-                  - iam:PermissionsBoundary:
-                      - !Ref PermissionsBoundary
-                      - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                  - LimitsDlmRole
+                  - iam:PermissionsBoundary: !If
+                      - HasBoundary
+                      - - !Ref PermissionsBoundary
+                        - !Sub arn:${AWS::Partition}:iam::${AWS::AccountId}:policy/${PermissionsBoundary}
+                      - !Sub arn:${AWS::Partition}:iam::aws:policy/service-role/AWSDataLifecycleManagerServiceRole
                   - !Ref AWS::NoValue
             - Effect: Allow
               Action: iam:PassRole
@@ -223,7 +239,15 @@ Resources:
 
   AuditFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: audit}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: audit}
+      checkov:
+        skip:
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-audit
       Description: Checks that every etcd cluster has recent, complete backups, and alerts if not
@@ -287,7 +311,7 @@ Resources:
               - Effect: Allow
                 Action: kms:Decrypt
                 Resource: !Ref KmsKeyArns
-                Condition: {StringLike: {kms:ViaService: !Sub 's3.*.amazonaws.com'}}
+                Condition: {StringLike: {kms:ViaService: 's3.*.amazonaws.com'}}
               - !Ref AWS::NoValue
             - !If
               - HasOwnTopic
@@ -296,7 +320,15 @@ Resources:
 
   RestoreFunction:
     Type: AWS::Serverless::Function
-    Metadata: {BuildMethod: rust-cargolambda, BuildProperties: {Binary: restore}}
+    Metadata:
+      BuildMethod: rust-cargolambda
+      BuildProperties: {Binary: restore}
+      checkov:
+        skip:
+          - {id: CKV_AWS_115, comment: A new account has no concurrency to reserve.}
+          - {id: CKV_AWS_116, comment: The next scheduled run does the work of a lost event.}
+          - {id: CKV_AWS_117, comment: It only calls AWS and must work without the cluster's network.}
+          - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-restore
       Description: Restores a cluster's etcd. It only deletes what it has created and never used
@@ -425,6 +457,15 @@ Resources:
                   BoolIfExists: {kms:GrantIsForAWSResource: 'true'}
               - !Ref AWS::NoValue
 
+  # IAM can allow an alias without its function. The function sees through which of them it was invoked.
+  NondestructiveAlias:
+    Type: AWS::Lambda::Alias
+    Properties:
+      Name: nondestructive
+      Description: Refuses to begin, resume or cancel a restore
+      FunctionName: !Ref RestoreFunction
+      FunctionVersion: $LATEST
+
   SendAlerts:
     Type: AWS::IAM::ManagedPolicy
     Properties:
@@ -442,7 +483,7 @@ Resources:
             - Effect: Allow
               Action: [kms:GenerateDataKey*, kms:Decrypt]
               Resource: '*'
-              Condition: {StringLike: {kms:ViaService: !Sub 'sns.*.amazonaws.com'}}
+              Condition: {StringLike: {kms:ViaService: 'sns.*.amazonaws.com'}}
 
   # These permissions give access to the Secrets in etcd's backups.
   ReadBackups:
@@ -475,7 +516,7 @@ Resources:
                 StringLike:
                   kms:ViaService:
                     - !Sub ec2.${AWS::Region}.amazonaws.com
-                    - !Sub s3.*.amazonaws.com
+                    - s3.*.amazonaws.com
             - !Ref AWS::NoValue
           - Effect: Allow
             Action: [dynamodb:GetItem, dynamodb:UpdateItem]
@@ -530,6 +571,10 @@ Resources:
   # The latest restores of each cluster, and what is known about its backups. No backup and no rollback depends on it.
   Restores:
     Type: AWS::DynamoDB::Table
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_119, comment: AWS encrypts it. A restore must not depend on one more key.}
     DeletionPolicy: Delete
     UpdateReplacePolicy: Delete
     Properties:
@@ -542,6 +587,10 @@ Resources:
   # fixed name, the next deployment would then fail.
   Logs:
     Type: AWS::Logs::LogGroup
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_158, comment: AWS encrypts it. Nothing from etcd is logged.}
     DeletionPolicy: Delete
     UpdateReplacePolicy: Delete
     Properties:
@@ -549,6 +598,10 @@ Resources:
 
   Alerts:
     Type: AWS::SNS::Topic
+    Metadata:
+      checkov:
+        skip:
+          - {id: CKV_AWS_26, comment: Alarms can't use the AWS managed key. AlertTopicArn takes an encrypted topic.}
     Condition: HasOwnTopic
     Properties:
       DisplayName: etcd backups

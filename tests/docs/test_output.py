@@ -79,6 +79,7 @@ def test_readme(aws, tmp_path, monkeypatch):
         status, _, text = run_bash(aws, page.command_before("response")).partition("\n")
         assert "FunctionError" not in status
         page.show("response", wrapped(text.partition("\n1. ")[0]) + "\n…")
+    assert text in run_bash(aws, blocks("README.md", "Restore with one event")[-1])
     assert_runs_on(aws, cluster, {})
 
 
@@ -349,7 +350,10 @@ def test_settings(aws):
     aws.invoke("converge", {})
     aws.settings["RETAIN_COUNT"] = "30"
     with Page(aws, "docs/reference/settings.md") as page:
-        assert "14 → 30" in page.run("retention")
+        assert "14 → 30" in page.run("retention", code=3)
+        aws.invoke("converge", {})
+        del aws.settings["RETAIN_COUNT"]
+        assert "30 → 14" in page.run("consent", code=3)
 
 
 def test_commands(aws):
