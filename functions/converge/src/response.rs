@@ -127,7 +127,7 @@ fn ask_for_consent(sentences: &[String], ownership: Ownership, actual: &Actual, 
         shell.converge_and_apply()
     );
     if actual.role.is_some() && actual.dlm_policies.is_empty() {
-        text += "\nIf other volumes need the role, set the stack's parameter RoleName to a new name instead.";
+        text += "\nIf other volumes need the role, don't agree. Deploy a stack with another RoleName instead.";
     }
     let topic = if ownership == Ownership::Managed { "settings" } else { "migrate-from-terraform" };
     format!("{text}\n{}", more(topic))

@@ -74,8 +74,13 @@ impl Advice<'_> {
             let name = sanitize(name);
             under(&format!("The backups have no namespace {name}. If the name is right, look further back:"), [earlier])
         } else if catalog.has_volumes && timeline.newest_at <= Some(timeline.to) {
-            let what = "For an earlier deletion, add --since. For a later one, take a snapshot, and try again:";
-            under(what, [shell.etcd_backup("backup", &catalog.cluster)])
+            let mut what = "--since looks further back".to_owned();
+            // A named object may have been overwritten, and that time would give its new value.
+            if !self.selection.has_names() {
+                what += &format!(", and --at {} prints the objects that still existed then", timeline.to);
+            }
+            what += ". For a later deletion, take a snapshot, and try again:";
+            under(&what, [shell.etcd_backup("backup", &catalog.cluster)])
         } else {
             under("To look further back:", [earlier])
         };
