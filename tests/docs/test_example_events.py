@@ -31,7 +31,7 @@ def test_every_event_does_what_its_name_says(aws):
     assert taken <= {backup["id"] for backup in send("restore/list")["backups"]}
     assert send("restore/check")["restorable"] is True
     assert send("restore/schedule") == {}
-    for name in ("all-clusters", "one-cluster", "schedule"):
+    for name in ("all-clusters", "one-cluster", "schedule", "changes"):
         assert [(one["cluster"], one["restorable"]) for one in send(f"audit/{name}")["clusters"]] == [
             (cluster.name, True)
         ]
