@@ -122,7 +122,7 @@ fn locks_will_begin(mode: LockMode) -> String {
 }
 
 fn ask_for_consent(sentences: &[String], ownership: Ownership, actual: &Actual, shell: &Shell) -> Advice {
-    let other_role = "If other volumes need the role, set the stack's parameter RoleName to a new name instead.";
+    let other_role = "If other volumes need the role, don't agree. Deploy a stack with another RoleName instead.";
     advice!("This waits for your consent:\n- {}\nTo agree to all of it:", sentences.join("\n- "))
         .command(shell.converge_and_apply())
         .then((actual.role.is_some() && actual.dlm_policies.is_empty()).then_some(other_role))
