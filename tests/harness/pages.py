@@ -81,7 +81,8 @@ class Page:
 
 
 def _masked(output: str) -> str:
-    return _TIME.sub("TIME", _ID.sub(r"\1ID", output))
+    # Version 2 of the AWS CLI writes UTC as +00:00.
+    return _TIME.sub("TIME", _ID.sub(r"\1ID", output.replace("+00:00", "Z")))
 
 
 def _with_fixed_ids(output: str, ids: dict[str, dict[str, str]]) -> str:

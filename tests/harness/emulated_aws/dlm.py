@@ -236,7 +236,7 @@ def _checked_details(details: dict[str, Any]) -> dict[str, Any]:
 
 def _check_rules(create_rule: dict[str, Any], retain_rule: dict[str, Any]) -> None:
     if "CronExpression" in create_rule:
-        if len(create_rule.keys() - {"Location"}) > 1:
+        if create_rule.keys() & {"Interval", "IntervalUnit", "Times"}:
             raise _invalid("CronExpression excludes Interval, IntervalUnit and Times.")
     elif create_rule.get("Interval") not in _INTERVALS_HOURS or create_rule.get("IntervalUnit") != "HOURS":
         raise _invalid(f"CreateRule: Interval must be one of {_INTERVALS_HOURS} HOURS.")
