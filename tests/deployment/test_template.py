@@ -20,7 +20,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.fleet import kops_fleets
 from harness.invariants import UNUSED, event_to_apply, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
-from harness.programs import require
+from harness.programs import require, skip_outside_ci
 from harness.shell import blocks, run_with_real_cli
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
@@ -390,7 +390,7 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     init = ["terraform", "init", "-no-color"]
     initialized = subprocess.run(init, cwd=tmp_path, env=cloudformation.environment, capture_output=True, text=True)
     if "Failed to query available provider packages" in initialized.stderr:
-        pytest.skip("Terraform can't install its AWS provider")
+        skip_outside_ci("Terraform can't install its AWS provider")
 
     # The documentation creates the bucket with the AWS CLI.
     cloudformation.boto("s3").create_bucket(

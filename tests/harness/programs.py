@@ -20,13 +20,18 @@ _HOW_TO_INSTALL = {
     "zsh": "apt install zsh",
 }
 # .ci/run doesn't install these.
-_OPTIONAL_IN_CI = {"aws", "terraform"}
+_OPTIONAL_IN_CI = {"aws"}
 
 
 def require(*programs: str) -> None:
-    """Skips the test if a program isn't on the PATH. With ETCD_BACKUP_NO_SKIPS=1, as in CI, the test fails instead."""
+    """Skips the test if a program isn't on the PATH."""
     for program in programs:
         if not shutil.which(program):
-            must_run = os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1" and program not in _OPTIONAL_IN_CI
-            end = pytest.fail if must_run else pytest.skip
+            end = pytest.skip if program in _OPTIONAL_IN_CI else skip_outside_ci
             end(f"{program} is missing. To install it: {_HOW_TO_INSTALL[program]}")
+
+
+def skip_outside_ci(reason: str) -> None:
+    """With ETCD_BACKUP_NO_SKIPS=1, as in CI, the test fails instead."""
+    end = pytest.fail if os.environ.get("ETCD_BACKUP_NO_SKIPS") == "1" else pytest.skip
+    end(reason)

@@ -5,9 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
-from harness.programs import require
+from harness.programs import require, skip_outside_ci
 
 
 @contextmanager
@@ -21,5 +19,5 @@ def small_disk(mebibytes: int) -> Iterator[Path]:
     line = ["unshare", "--map-root-user", "--mount", "sh", "-c", script]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         if not holder.stdout.readline():
-            pytest.skip("this system allows no user namespaces")
+            skip_outside_ci("this system allows no user namespaces")
         yield Path(f"/proc/{holder.pid}/root/tmp")

@@ -6,9 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from harness.programs import require
+from harness.programs import require, skip_outside_ci
 
 
 def start_terraform(aws: Any, directory: Path) -> Callable[..., None]:
@@ -26,7 +24,7 @@ def start_terraform(aws: Any, directory: Path) -> Callable[..., None]:
 
     init = run("init", "-no-color")
     if init.returncode != 0:
-        pytest.skip(f"Terraform can't install its AWS provider: {init.stderr}")
+        skip_outside_ci(f"Terraform can't install its AWS provider: {init.stderr}")
     aws.role_assumable_after_seconds = 0
     terraform("apply", "-auto-approve")
     return terraform
