@@ -1,5 +1,5 @@
-"""Creates the files of a release in dist/: the command, the stack's archive, and their checksums. The archive has a zip
-for each function, a template for CloudFormation without SAM, and a Terraform module.
+"""Creates the files of a release in dist/: archives of the command and of the stack, and their checksums. The stack's
+has a zip for each function, a template for CloudFormation without SAM, and a Terraform module.
 
     cargo lambda build --release --x86-64 --output-format zip
     python deployment/package.py
@@ -13,7 +13,6 @@ import os
 import shutil
 import sys
 import zipfile
-from pathlib import Path
 from typing import Any
 
 import boto3
@@ -21,11 +20,11 @@ from samtranslator.parser.parser import Parser
 from samtranslator.translator.translator import Translator
 from samtranslator.yaml_helper import yaml_parse
 
-ROOT = Path(__file__).parent.parent
+from archives import DIST, ROOT, pack, pack_command
+
 BUILT = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "lambda"
-DIST = ROOT / "dist"
 RELEASE = DIST / "etcd-backup"
-COMMAND = DIST / "etcd-backup-linux-x86_64"
+PLATFORM = "linux-x86_64"
 
 CODE_BUCKET = {"Type": "String", "Description": "S3 bucket in this Region with the zips of the functions."}
 CODE_GROUP = {"Label": {"default": "Code"}, "Parameters": ["CodeBucket"]}
@@ -49,11 +48,10 @@ def main() -> None:
     zips = {name: copy_zip(name) for name in functions}
     (RELEASE / "template.json").write_text(plain_template(template, functions, zips))
     shutil.copy(ROOT / "deployment/terraform/main.tf", RELEASE)
-    shutil.make_archive(str(RELEASE), "gztar", DIST, RELEASE.name)
+    pack(RELEASE, PLATFORM)
     # cargo-lambda links it against an old glibc, so it also runs in CloudShell.
     with zipfile.ZipFile(BUILT / "etcd-backup/bootstrap.zip") as built:
-        COMMAND.write_bytes(built.read("bootstrap"))
-    COMMAND.chmod(0o755)
+        pack_command(PLATFORM, built.read("bootstrap"))
     files = sorted(path for path in DIST.iterdir() if path.is_file())
     (DIST / "SHA256SUMS").write_text(
         "".join(f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in files)
