@@ -4,10 +4,7 @@ needs the programs in PROGRAMS on the PATH.
 
 import base64
 import json
-import os
 import re
-import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -16,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from harness.etcd import Member, free_port
-from harness.lambda_runtime import ROOT, binary
+from harness.kubernetes import ApiServer
+from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.recording import snapshot_now, volume_of
 
@@ -83,57 +80,16 @@ TRICKY += [
 ]
 
 
-class Kubernetes:
+class Kubernetes(ApiServer):
     """etcd, an API server and its controllers. All tests share them, so each uses names of its own."""
 
     def __init__(self, home: Path, at_end: ExitStack) -> None:
-        self.home, self._at_end = home, at_end
-        self._environment = {"PATH": f"{binary('etcd-backup').parent}:{os.environ['PATH']}", "HOME": str(home)}
-        self._processes: list[subprocess.Popen] = []
-        self._etcd = Member("etcd-a", home / "etcd", free_port())
-        at_end.callback(self._etcd.stop)
-        self._etcd.revision()
-        port = free_port()
-        (home / "tokens.csv").write_text("secret,admin,admin,system:masters\n")
-        self._start(
-            f"""kube-apiserver --etcd-servers=http://127.0.0.1:{self._etcd.port} --bind-address=127.0.0.1 --secure-port={port}
-            --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --cert-dir=. --token-auth-file=tokens.csv
-            --service-account-issuer=test --service-account-key-file=apiserver.key --service-account-signing-key-file=apiserver.key"""
-        )
-        self.run(f"""kubectl config set-cluster test --server=https://127.0.0.1:{port} --insecure-skip-tls-verify
-            kubectl config set-credentials test --token=secret
-            kubectl config set-context test --cluster=test --user=test && kubectl config use-context test""")
-        self.wait_for("kubectl get --raw /readyz && kubectl get namespace kube-system")
+        super().__init__(home, at_end)
         self._start(
             """kube-controller-manager --kubeconfig=.kube/config --leader-elect=false --secure-port=0 --root-ca-file=apiserver.crt
             --service-account-private-key-file=apiserver.key --pvclaimbinder-sync-period=1s --kube-api-qps=500 --kube-api-burst=500"""
         )
         self.wait_for("kubectl get serviceaccount default")
-
-    def _start(self, command: str) -> None:
-        log = self._at_end.enter_context((self.home / f"{command.split()[0]}.log").open("w"))
-        process = self._at_end.enter_context(
-            subprocess.Popen(command.split(), cwd=self.home, env=self._environment, stderr=log)
-        )
-        self._at_end.callback(process.kill)
-        self._processes.append(process)
-
-    def _bash(self, script: str, typed: str = "") -> subprocess.CompletedProcess:
-        line = ["bash", "-e", "-o", "pipefail", "-c", script]
-        return subprocess.run(line, cwd=self.home, env=self._environment, input=typed, capture_output=True, text=True)
-
-    def run(self, script: str, typed: str = "", status: int = 0) -> subprocess.CompletedProcess:
-        run = self._bash(script, typed)
-        assert run.returncode == status, f"{script}\n{run.stdout}{run.stderr}"
-        return run
-
-    def wait_for(self, script: str) -> None:
-        give_up_at = time.monotonic() + 300
-        while (run := self._bash(script)).returncode:
-            assert all(process.poll() is None for process in self._processes) and time.monotonic() < give_up_at, (
-                run.stderr
-            )
-            time.sleep(0.3)
 
     def wait_until(self, what: str, path: str, value: str) -> None:
         self.wait_for(f"""[ "$(kubectl get {what} -o 'jsonpath={path}')" = '{value}' ]""")
@@ -172,12 +128,12 @@ class Kubernetes:
 
     def back_up(self) -> None:
         self._source = "./backup.db"
-        self.run(f"etcdctl --endpoints=127.0.0.1:{self._etcd.port} snapshot save {self._source}")
+        self.run(f"etcdctl --endpoints=127.0.0.1:{self.etcd.port} snapshot save {self._source}")
 
     def back_up_in(self, aws: Any, cluster: Any, directory: Path) -> None:
         """Takes a snapshot of a volume instead."""
         aws.clock.move_to(datetime.now(UTC).replace(tzinfo=None))
-        snapshot_now(aws, cluster, "main/a", volume_of(self._etcd, directory))
+        snapshot_now(aws, cluster, "main/a", volume_of(self.etcd, directory))
         self._source, self._environment = cluster.name, aws.environment_of("person") | self._environment
 
     def undelete(self, arguments: str) -> str:
