@@ -1,4 +1,4 @@
-# All commands only write to this folder. They create .venv/, .venv-sam/, .aws-sam/, .ruff_cache/, dist/ and target/.
+# All commands but `acceptance` only write to this folder. They create .venv/, .venv-sam/, .aws-sam/, .ruff_cache/, dist/ and target/.
 
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -9,7 +9,7 @@ SHELL := bash
 FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
 # A distribution's Python is built with optimizations, and needs a third less time than pyenv's.
-BASE_PYTHON = $(shell /usr/bin/python3 -c 'import ensurepip, tomllib; print("/usr/bin/python3")' 2>/dev/null || echo python3)
+BASE_PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib; print("/usr/bin/python3")' 2>/dev/null || echo python3)
 PIP := $(PYTHON) -m pip --disable-pip-version-check
 # Installs packages in the environment $(1). uv is much faster than pip, but doesn't know pip's settings.
 install = if $(PIP) config list | grep -E 'index|proxy' >/dev/null; then $(PIP) --python $(1) install --quiet --no-compile $(2); \
@@ -48,6 +48,10 @@ bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; O
 	cargo build --locked --release
 	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tests/bench/bench.py $(ONLY)
 
+.PHONY: acceptance
+acceptance: .venv/installed ## Destroy and restore a throwaway cluster in a real account; needs CLUSTER=name ACCOUNT=id
+	@$(PYTHON) tests/acceptance/acceptance.py "$${CLUSTER-}" "$${ACCOUNT-}"
+
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code, the template, and links in the documentation
 	cargo fmt --all --check
@@ -57,6 +61,7 @@ lint: .venv/installed .venv-sam/installed ## Check format, Rust and Python code,
 	.venv/bin/ruff check .
 	$(SAM_ENVIRONMENT) sam validate --lint
 	$(PYTHON) tests/docs/links.py
+	.venv-sam/bin/zizmor --offline --quiet .github
 
 .PHONY: docs
 docs: .venv/installed ## Write the real output of the commands to the pages

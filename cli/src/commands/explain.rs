@@ -28,7 +28,7 @@ const PAGES: [(&str, &[Topic]); 4] = [
     (
         "Guides",
         pages!("guides": "install", "deploy", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
-            "security", "uninstall"),
+            "security", "acceptance", "uninstall"),
     ),
     ("Reference", pages!("reference": "commands", "events", "settings", "exit-codes", "tags")),
 ];

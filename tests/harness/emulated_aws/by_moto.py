@@ -17,6 +17,7 @@ from moto.iam.responses import IamResponse
 from moto.kms.responses import KmsResponse
 from moto.s3.responses import S3Response
 from moto.sns.responses import SNSResponse
+from moto.sqs.responses import SQSResponse
 from moto.sts.responses import TokenResponse
 from werkzeug.exceptions import HTTPException
 
@@ -29,6 +30,7 @@ _RESPONSES = {
     "iam": IamResponse,
     "kms": KmsResponse,
     "sns": SNSResponse,
+    "sqs": SQSResponse,
     "sts": TokenResponse,
 }
 # moto would inspect all methods of a service for each call.

@@ -53,4 +53,10 @@ def invoke(aws: "EmulatedAws", call: Call) -> Answer:
     return LATER
 
 
-OPERATIONS: dict[str, Any] = {"lambda:Invoke": invoke}
+def get_configuration(aws: Any, call: Call) -> dict[str, Any]:
+    if not (call.parameters["FunctionName"] in _FUNCTIONS and aws.has_stack and call.region == aws.region):
+        raise AwsError("ResourceNotFoundException", f"Function not found: {function_arn(aws, call)}", 404, Type="User")
+    return {"Environment": {"Variables": aws.default_settings()}}
+
+
+OPERATIONS: dict[str, Any] = {"lambda:Invoke": invoke, "lambda:GetFunctionConfiguration": get_configuration}
