@@ -27,6 +27,7 @@ from harness.programs import require
 from harness.recording import volume_of
 from harness.restore_helpers import resources
 from harness.shell import blocks, section
+from harness.template import schedules
 from harness.written_volume import etcd_on
 
 PAGE = "docs/guides/acceptance.md"
@@ -91,7 +92,7 @@ class Account:
 
     def _audit(self) -> None:
         if self.has_audits:
-            self.aws.invoke_in_background("audit", {"alert": "changes"})
+            self.aws.invoke_in_background("audit", dict(schedules("audit"))["rate(15 minutes)"])
         self.aws.clock.after(900, self._audit)
 
     def _save_writes(self) -> None:
