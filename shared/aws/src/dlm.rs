@@ -1,6 +1,7 @@
 //! DLM (Amazon Data Lifecycle Manager): the policy that takes the snapshots.
 
 mod consent;
+mod orphan;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::consent::Destination;
+pub use self::orphan::{LEFTOVERS_KEPT, Orphan};
 use crate::Aws;
 use crate::ec2::timestamp;
 use crate::error::{aws_error, incomplete, none_if};
@@ -124,6 +126,8 @@ pub struct Policies {
     pub ours: Vec<Policy>,
     /// All other policies for volumes. They are only read if ours takes no snapshots.
     pub others: Vec<Policy>,
+    /// The ids of all policies in the Region, of whichever type.
+    pub ids: BTreeSet<String>,
 }
 
 /// Reads the policies of the Region that have schedules for volumes. One that is deleted meanwhile is left out.
@@ -133,7 +137,8 @@ pub async fn policies(aws: &Aws) -> Result<Policies, AwsError> {
         let managed_by = summary.tags().and_then(|tags| tags.get(MANAGED_BY.0));
         is_ours(managed_by) || summary.description() == Some(DLM_POLICY_DESCRIPTION)
     });
-    let mut found = Policies::default();
+    let ids = listed.iter().filter_map(|summary| summary.policy_id.clone()).collect();
+    let mut found = Policies { ids, ..Policies::default() };
     for summary in ours {
         found.ours.extend(policy(aws, summary).await?);
     }
