@@ -92,7 +92,7 @@ impl<'a> AuditedCluster<'a> {
     fn maybe_good(&self, mut backups: Vec<Backup>, now: Timestamp) -> Vec<Backup> {
         let distrusts_kops = self.damaged_by_kops().is_some();
         let stays_blank = |id: &VolumeId| {
-            let mut blank = self.health.all_members().filter(|member| member.lack == Some(VolumeFault::Blank));
+            let mut blank = self.health.all_members().filter(|member| member.fault == Some(VolumeFault::Blank));
             blank.any(|member| member.volume.as_ref() == Some(id)) && self.health.needs_restore(&MAIN.into())
         };
         backups.retain(|backup| match (self.verification(&backup.id), &backup.source) {
@@ -204,7 +204,7 @@ impl<'a> AuditedCluster<'a> {
     /// Whether etcd gets its quorum as soon as the control-plane nodes that were just launched have booted.
     pub fn is_starting(&self, now: Timestamp) -> bool {
         let members = self.health.members(&MAIN.into());
-        let running = members.iter().filter(|member| member.lack.is_none());
+        let running = members.iter().filter(|member| member.fault.is_none());
         let holders = running.filter_map(|member| Some(&self.volume_of(member)?.attachment.as_ref()?.instance));
         let is_booting =
             |node: &ControlPlaneNode| node.runs_etcd && !node.is_terminating && now < node.launched + BOOTED_WITHIN;

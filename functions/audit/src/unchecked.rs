@@ -54,11 +54,11 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
 /// Both are usual for some minutes. If they last, the next snapshot that a check reads leads to a finding.
 fn doubt_of_member(name: &ClusterName, member: &Member) -> Option<String> {
     let key = &member.key;
-    match (member.filling, member.lack) {
+    match (member.filling, member.fault) {
         (Filling::Unproven, _) => {
             Some(format!("{key} of {name} has a new volume, and no backup shows yet that it has data."))
         }
-        (_, Some(lack @ VolumeFault::Detached)) if key.is_main() => Some(format!("{key} of {name} {lack}.")),
+        (_, Some(fault @ VolumeFault::Detached)) if key.is_main() => Some(format!("{key} of {name} {fault}.")),
         _ => None,
     }
 }

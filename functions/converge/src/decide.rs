@@ -38,26 +38,26 @@ pub fn decide(
 ) -> Decision {
     let policy = actual.dlm_policies.first();
     let kept = policy.map_or_else(|| settings.clone(), |policy| policy.keeping_retention(settings));
-    let mut agreed = Desired::new(settings, partition, account, actual, true);
-    let mut meanwhile = Desired::new(&kept, partition, account, actual, false);
-    let mut all_changes = changes(settings, actual, &agreed);
-    let mut safe_changes = changes(settings, actual, &meanwhile);
+    let mut with_consent = Desired::new(settings, partition, account, actual, true);
+    let mut without_consent = Desired::new(&kept, partition, account, actual, false);
+    let mut all_changes = changes(settings, actual, &with_consent);
+    let mut safe_changes = changes(settings, actual, &without_consent);
     let ownership = ownership(actual, &all_changes);
 
     let mut needs_consent = Vec::from_iter((ownership == Ownership::NeedsConsent).then(|| ADOPTION.to_owned()));
     needs_consent.extend(policy.iter().flat_map(|policy| policy.awaiting_consent(settings)));
-    let granted = agreed.export_actions.iter().filter(|action| !meanwhile.export_actions.contains(action));
+    let granted = with_consent.export_actions.iter().filter(|action| !without_consent.export_actions.contains(action));
     needs_consent.extend(granted.map(|action| format!("DLM's role gets the permission {action}.")));
-    if let Some(boundary) = &agreed.permissions_boundary
-        && agreed.permissions_boundary != meanwhile.permissions_boundary
+    if let Some(boundary) = &with_consent.permissions_boundary
+        && with_consent.permissions_boundary != without_consent.permissions_boundary
     {
         let name = sanitize(boundary.rsplit('/').next().unwrap_or_default());
         needs_consent.push(format!("DLM's role gets the permissions boundary {name}, which limits all its policies."));
     }
 
     let is_of_role = |change: &ResourceChange| matches!(change.resource, Resource::IamRole | Resource::IamAttachment);
-    safe_changes.retain(|change| meanwhile.may_change_role || !is_of_role(change));
-    if !agreed.may_change_role && all_changes.iter().any(is_of_role) {
+    safe_changes.retain(|change| without_consent.may_change_role || !is_of_role(change));
+    if !with_consent.may_change_role && all_changes.iter().any(is_of_role) {
         all_changes.retain(|change| !is_of_role(change));
         let warning = advice!(
             "The role {} isn't as DLM needs it, but converge may not change a role with another permissions boundary. \
@@ -65,15 +65,15 @@ pub fn decide(
             settings.role_name
         )
         .topic("security");
-        meanwhile.warnings.push(warning.to_string());
-        agreed.warnings.push(warning.to_string());
+        without_consent.warnings.push(warning.to_string());
+        with_consent.warnings.push(warning.to_string());
     }
 
-    let only_waits = ownership != Ownership::Managed || safe_changes.is_empty() && !needs_consent.is_empty();
+    let only_waits = ownership != Ownership::Managed || (safe_changes.is_empty() && !needs_consent.is_empty());
     let (action, desired, changes) = match requested {
-        Some(action) => (action, agreed, all_changes),
-        None if only_waits => (Action::Plan, agreed, all_changes),
-        None => (Action::Apply, meanwhile, safe_changes),
+        Some(action) => (action, with_consent, all_changes),
+        None if only_waits => (Action::Plan, with_consent, all_changes),
+        None => (Action::Apply, without_consent, safe_changes),
     };
     Decision { action, ownership, desired, changes, needs_consent, has_consent: requested == Some(Action::Apply) }
 }

@@ -56,7 +56,7 @@ pub struct Member {
     /// Its volume. If it has several, this is the one that lacks the least.
     pub volume: Option<VolumeId>,
     /// Why etcd can't run on that volume.
-    pub lack: Option<VolumeFault>,
+    pub fault: Option<VolumeFault>,
     /// Whether it has a volume, but none with an etcd tag. A running etcd goes on, but a new node won't find it.
     pub is_untagged: bool,
     pub filling: Filling,
@@ -78,7 +78,7 @@ pub enum Filling {
 impl Member {
     /// Whether it has a volume with data, attached or not.
     pub fn has_data(&self) -> bool {
-        self.lack.is_none_or(|lack| lack == VolumeFault::Detached)
+        self.fault.is_none_or(|fault| fault == VolumeFault::Detached)
     }
 
     fn has_tagged_volume(&self) -> bool {
@@ -122,7 +122,7 @@ impl Health {
 
     /// Whether most members of an etcd cluster have an attached volume with data.
     pub fn has_quorum(&self, etcd_cluster: &EtcdClusterName) -> bool {
-        most(self.members(etcd_cluster), |member| member.lack.is_none())
+        most(self.members(etcd_cluster), |member| member.fault.is_none())
     }
 
     /// Whether an etcd cluster would lack its quorum even if all its volumes were attached.
@@ -179,12 +179,12 @@ pub fn is_waiting(volume: &Volume) -> bool {
 
 impl<'a> Observation<'a> {
     fn state(&self, main: &[Member]) -> ClusterState {
-        let has_quorum = most(main, |member| member.lack.is_none());
+        let has_quorum = most(main, |member| member.fault.is_none());
         if self.volumes.iter().copied().any(is_waiting) && !most(main, Member::has_tagged_volume) {
             return ClusterState::BetweenVolumes { are_old_attached: has_quorum };
         }
         if has_quorum {
-            let in_use = main.iter().filter(|member| member.lack.is_none());
+            let in_use = main.iter().filter(|member| member.fault.is_none());
             let newest = self.state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(self.now));
             return ClusterState::InUse {
                 volumes: in_use.filter_map(|member| member.volume.clone()).collect(),
@@ -200,12 +200,12 @@ impl<'a> Observation<'a> {
         }
         let maybe_filled = self.maybe_filled(main);
         if most(main, |member| {
-            member.lack.is_none() || member.volume.as_ref().is_some_and(|id| maybe_filled.contains(id))
+            member.fault.is_none() || member.volume.as_ref().is_some_and(|id| maybe_filled.contains(id))
         }) {
             return ClusterState::Unknown(Uncertainty::Unread(maybe_filled));
         }
         let voters = main.iter().filter(|member| !member.is_joining);
-        ClusterState::NoQuorum(voters.filter_map(|member| Some((member.key.clone(), member.lack?))).collect())
+        ClusterState::NoQuorum(voters.filter_map(|member| Some((member.key.clone(), member.fault?))).collect())
     }
 
     /// The etcd clusters that kops's spec has, or else those that have volumes or recent snapshots.
@@ -226,10 +226,10 @@ impl<'a> Observation<'a> {
             volumes.entry(key).or_default();
         }
         let member = |(key, own): (MemberKey, Vec<&Volume>)| {
-            let best = own.iter().map(|volume| (self.lack(&key, volume, &all), &volume.id)).min();
+            let best = own.iter().map(|volume| (self.fault(&key, volume, &all), &volume.id)).min();
             Member {
                 volume: best.map(|(_, id)| id.clone()),
-                lack: best.map_or(Some(VolumeFault::NoVolume), |(lack, _)| lack),
+                fault: best.map_or(Some(VolumeFault::NoVolume), |(fault, _)| fault),
                 is_untagged: !own.is_empty() && !own.iter().any(|volume| has_etcd_tag(&volume.tags)),
                 filling: match own[..] {
                     [only] => self.filling(&key, only, &all),
@@ -258,7 +258,7 @@ impl<'a> Observation<'a> {
     }
 
     /// Why etcd can't run on a member's volume, if anything shows that. `all` are the volumes of its etcd cluster.
-    fn lack(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Option<VolumeFault> {
+    fn fault(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Option<VolumeFault> {
         if volume.state == VolumeState::Error {
             Some(VolumeFault::Failed)
         } else if self.is_blank(key, volume, all) {
@@ -302,21 +302,28 @@ impl<'a> Observation<'a> {
             Some(false) if is_new && self.is_joining(key, volume, all) => Filling::Unproven,
             Some(false) => Filling::Stuck,
             None if is_new => Filling::Unproven,
-            _ => Filling::Done,
+            // DLM has deleted the good snapshot that a check has read. A bad one is in `bad_backups`.
+            None => Filling::Done,
+            Some(true) => Filling::Done,
         }
     }
 
-    /// What the backups show of a volume that has no good snapshot. Its own snapshots outrank the other backups.
+    /// What the backups show of a volume that has no good snapshot. The snapshot of a blank volume counts as damaged.
     fn is_filled(&self, volume: &Volume) -> Option<bool> {
-        let has_had_time = |backup: &Backup| backup.at >= volume.created + FILLED_WITHIN;
-        let blank = self.snapshots_of(volume).find(|one| has_had_time(one) && self.backups.is_damaged(one));
-        let joined_at = self.joined_at(volume);
-        if blank.is_some() || joined_at.is_some() {
-            return Some(joined_at > blank.map(|snapshot| snapshot.at));
+        let due_at = volume.created + FILLED_WITHIN;
+        let blank = self.snapshots_of(volume).filter(|one| one.at >= due_at && self.backups.is_damaged(one));
+        match (self.joined_at(volume), blank.map(|snapshot| snapshot.at).max()) {
+            (Some(joined_at), Some(blank_at)) => Some(joined_at > blank_at),
+            (Some(_), None) => Some(true),
+            (None, Some(_)) => Some(false),
+            // Its own snapshots outrank the other backups, so they must be read first.
+            (None, None) if self.snapshots_of(volume).next().is_some() => None,
+            (None, None) => {
+                let times = || self.backups.good().map(|(backup, _)| backup.at);
+                let would_show_join = times().any(|at| at < volume.created) && times().any(|at| at >= due_at);
+                would_show_join.then_some(false)
+            }
         }
-        let has_same_members = self.backups.good().any(|(backup, _)| backup.at < volume.created)
-            && self.backups.good().any(|(backup, _)| has_had_time(backup));
-        (has_same_members && self.snapshots_of(volume).next().is_none()).then_some(false)
     }
 
     /// The time of the first backup in which etcd has a member that it lacked before a volume was created.
@@ -369,7 +376,7 @@ impl<'a> Observation<'a> {
     /// etcd fills a volume from the other members, so that only works for one after the other. kops's backups would
     /// show it.
     fn maybe_filled(&self, main: &[Member]) -> BTreeSet<VolumeId> {
-        let blank = main.iter().filter(|member| member.lack == Some(VolumeFault::Blank));
+        let blank = main.iter().filter(|member| member.fault == Some(VolumeFault::Blank));
         let volumes =
             blank.filter_map(|member| self.volumes.iter().find(|one| Some(&one.id) == member.volume.as_ref()));
         let is_unread =

@@ -77,7 +77,7 @@ impl ClusterState {
             }
             Self::NoQuorum(down) => format!(
                 "The cluster is down, because etcd has lost its quorum: {}.",
-                short_list(down.iter().map(|(key, lack)| format!("{key} {lack}")), 5)
+                short_list(down.iter().map(|(key, fault)| format!("{key} {fault}")), 5)
             ),
             Self::Lost => "The cluster is down, because all volumes of main are lost.".to_owned(),
             Self::Deleted(deletion) => deletion.text(),

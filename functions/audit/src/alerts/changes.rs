@@ -40,18 +40,20 @@ impl Changes {
     pub fn decide(before: &History, found: &BTreeSet<FindingKey>, absence: impl Fn(&FindingKey) -> Absence) -> Self {
         let confirmed = found & &before.seen;
         let mut changes = Self { new: &confirmed - &before.sent, seen: found.clone(), ..Self::default() };
-        for key in before.seen.union(&before.sent).filter(|key| !found.contains(key)) {
-            let twin = key.with_other_severity();
-            let is_lacked_twice = !before.seen.contains(key);
-            let set = match absence(key) {
-                Absence::NotAudited => &mut changes.dropped,
-                _ if is_lacked_twice && confirmed.contains(&twin) => &mut changes.dropped,
-                _ if found.contains(&twin) => continue,
-                Absence::Unproven => &mut changes.seen,
-                Absence::Proven if is_lacked_twice && !before.seen.contains(&twin) => &mut changes.resolved,
-                Absence::Proven => continue,
-            };
-            set.insert(key.clone());
+        let absent = &(&before.seen | &before.sent) - found;
+        for key in absent {
+            let (absence, twin) = (absence(&key), key.with_other_severity());
+            let was_absent = !before.seen.contains(&key);
+            let has_changed_severity = was_absent && confirmed.contains(&twin);
+            if absence == Absence::NotAudited || has_changed_severity {
+                changes.dropped.insert(key);
+            } else if found.contains(&twin) {
+                // The next audit shows whether it has changed its severity.
+            } else if absence == Absence::Unproven {
+                changes.seen.insert(key);
+            } else if was_absent && !before.seen.contains(&twin) {
+                changes.resolved.insert(key);
+            }
         }
         changes
     }

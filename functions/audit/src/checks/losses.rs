@@ -39,7 +39,7 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
     let members = cluster.health.members(etcd_cluster);
     let needs_restore = cluster.health.needs_restore(etcd_cluster);
     let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step.clone());
-    let all_have = |lack| members.iter().all(|member| member.lack == Some(lack));
+    let all_have = |fault| members.iter().all(|member| member.fault == Some(fault));
     if all_have(VolumeFault::NoVolume) {
         let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
         return vec![finding(message).with_cause(format!("{name} all")).of_etcd_cluster(etcd_cluster)];
@@ -50,12 +50,13 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
     }
     let effect = if needs_restore { ", so etcd has lost its quorum" } else { "" };
     // The other members fill a blank volume, if enough of them are left.
-    let may_be_filled =
-        |member: &Member| member.lack == Some(VolumeFault::Blank) && member.filling != Filling::Stuck && !needs_restore;
+    let may_be_filled = |member: &Member| {
+        member.fault == Some(VolumeFault::Blank) && member.filling != Filling::Stuck && !needs_restore
+    };
     let lost = members.iter().filter(|member| !member.has_data() && !may_be_filled(member));
-    let findings = lost.filter_map(|Member { key, lack, .. }| {
-        let lack = (*lack)?;
-        Some(finding(format!("{key} of {name} {lack}{effect}.")).of_member(key).with_cause(format!("{name} {lack}")))
+    let findings = lost.filter_map(|Member { key, fault, .. }| {
+        let fault = (*fault)?;
+        Some(finding(format!("{key} of {name} {fault}{effect}.")).of_member(key).with_cause(format!("{name} {fault}")))
     });
     findings.collect()
 }
@@ -98,7 +99,7 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
         )
         .and(plan);
     }
-    let failed = health.all_members().filter(|member| member.lack == Some(VolumeFault::Failed));
+    let failed = health.all_members().filter(|member| member.fault == Some(VolumeFault::Failed));
     let commands =
         failed.filter_map(|member| Some(remove_from_cluster(context, cluster.volume_of(member)?))).collect_vec();
     let advice = if commands.is_empty() {

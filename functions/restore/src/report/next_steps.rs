@@ -49,7 +49,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         // After a restore that is done, volumes that only aren't attached need no other one. Its warnings say why.
         Some(ClusterState::NoQuorum(down)) => {
             let members = restore.plan.members_of(&MAIN.into()).count();
-            let useless = down.values().filter(|lack| **lack != VolumeFault::Detached).count();
+            let useless = down.values().filter(|fault| **fault != VolumeFault::Detached).count();
             restore.stage != Stage::Done || !is_quorum(members.saturating_sub(useless), members)
         }
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,
