@@ -98,7 +98,10 @@ pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
         let message = format!(
             "kops has stopped making backups of {etcd_cluster} of {name}, as it does while etcd has no quorum. {newest}."
         );
-        let next_step = advice!("See whether etcd is down:").command(ShellCommand::new("kubectl get namespaces"));
+        let log = ShellCommand::new("kubectl --namespace kube-system logs --tail -1 --selector")
+            .arg(format!("k8s-app=etcd-manager-{etcd_cluster}"))
+            .words("| grep backup");
+        let next_step = advice!("Read the log of etcd-manager. If kubectl gets no answer, etcd is down:").command(log);
         let finding = Finding::critical(Kind::BackupsStopped, message, next_step);
         findings.push(finding.with_cause(name.as_str()).of_etcd_cluster(etcd_cluster));
     }
