@@ -6,7 +6,7 @@ use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::shell::Shell;
+use etcd_backup_core::shell::{Shell, ShellCommand};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -64,6 +64,12 @@ impl<'a> Context<'a> {
     /// Whether there is neither a stack nor a DLM policy, as for a new user.
     pub fn is_unprepared(&self) -> bool {
         self.settings.is_local() && self.account.working_policy().is_none()
+    }
+
+    /// The command that corrects the policy. It only shows the changes if `--yes` would agree to more than that.
+    pub fn correct_policy(&self) -> ShellCommand {
+        let is_harmless = self.account.policy().is_none_or(|policy| policy.awaiting_consent(self.settings).is_empty());
+        if is_harmless { self.shell.converge_and_apply() } else { self.shell.converge() }
     }
 
     /// The snapshots that our DLM policy took of a volume. They include those from after `now`, because DLM has deleted

@@ -5,7 +5,8 @@ use std::fmt::{self, Display};
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use crate::shell::ShellCommand;
+use crate::format::{Truncated, sanitize};
+use crate::shell::{Shell, ShellCommand};
 
 /// An error, a warning or a next step. It keeps its parts until it is displayed, so no code has to search its text.
 ///
@@ -127,6 +128,29 @@ impl<T: Into<Self>> From<Option<T>> for Advice {
 impl<T: Into<Self>> FromIterator<T> for Advice {
     fn from_iter<I: IntoIterator<Item = T>>(all: I) -> Self {
         all.into_iter().fold(Self::default(), Self::then)
+    }
+}
+
+impl<T, const MAX: usize> Truncated<T, MAX> {
+    /// A line for each item, and one for the number of the others.
+    pub fn lines<Line: Into<Advice>>(&self, line: impl Fn(&T) -> Line) -> Advice {
+        let more = self.total - self.items.len();
+        Advice::from_iter(self.items.iter().map(line)).then((more > 0).then(|| format!("and {more} more")))
+    }
+}
+
+impl Shell {
+    /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
+    pub fn offer_local(&self, command: impl FnOnce(&Self) -> ShellCommand) -> Option<Advice> {
+        let store = self.unknown_state.as_ref()?;
+        Some(
+            advice!(
+                "Your state store {} isn't in the stack's parameter StateStore, so kops's backups there weren't \
+                 searched. They may be newer. To use them, do the work here:",
+                sanitize(store)
+            )
+            .command(command(&Self { state: Some(store.clone()), is_local: true, ..self.clone() })),
+        )
     }
 }
 

@@ -1,6 +1,5 @@
 //! Parts of messages.
 
-use crate::advice::Advice;
 use std::fmt::Display;
 
 use itertools::Itertools;
@@ -92,12 +91,6 @@ pub struct Truncated<T, const MAX: usize> {
 impl<T, const MAX: usize> Truncated<T, MAX> {
     pub fn is_empty(&self) -> bool {
         self.total == 0
-    }
-
-    /// A line for each item, and one for the number of the others.
-    pub fn lines<Line: Into<Advice>>(&self, line: impl Fn(&T) -> Line) -> Advice {
-        let more = self.total - self.items.len();
-        Advice::from_iter(self.items.iter().map(line)).then((more > 0).then(|| format!("and {more} more")))
     }
 }
 

@@ -5,8 +5,7 @@
 
 use std::fmt::{self, Display};
 
-use crate::advice::{Advice, advice};
-use crate::format::{is_control, sanitize};
+use crate::format::is_control;
 use crate::ids::{ClusterName, InstanceId, RestoreId, VolumeId};
 
 /// The programs with which a [`ShellCommand`] may begin.
@@ -142,19 +141,6 @@ impl Shell {
     /// Adds the options that say where the cluster is to an `etcd-backup` command.
     pub fn with_place(&self, command: ShellCommand) -> ShellCommand {
         self.with_account(command).optional("--state", self.state.as_ref()).flag("--local", self.is_local)
-    }
-
-    /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
-    pub fn offer_local(&self, command: impl FnOnce(&Self) -> ShellCommand) -> Option<Advice> {
-        let store = self.unknown_state.as_ref()?;
-        Some(
-            advice!(
-                "Your state store {} isn't in the stack's parameter StateStore, so kops's backups there weren't \
-                 searched. They may be newer. To use them, do the work here:",
-                sanitize(store)
-            )
-            .command(command(&Self { state: Some(store.clone()), is_local: true, ..self.clone() })),
-        )
     }
 
     fn with_account(&self, command: ShellCommand) -> ShellCommand {

@@ -4,7 +4,6 @@ use etcd_backup_aws::dlm::{ENABLED, Policy};
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
 use etcd_backup_core::format::{short_list, utc};
-use etcd_backup_core::shell::ShellCommand;
 
 use super::snapshots::lacks_snapshot;
 use crate::cluster::AuditedCluster;
@@ -59,15 +58,8 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
     };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
-    let finding = finding(Kind::PolicyMissing, message, advice!("{advice}:").command(correct_policy(context)));
+    let finding = finding(Kind::PolicyMissing, message, advice!("{advice}:").command(context.correct_policy()));
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
-}
-
-/// The command that corrects the policy. It only shows the changes if `--yes` would agree to more than that.
-pub fn correct_policy(context: &Context) -> ShellCommand {
-    let is_harmless =
-        context.account.policy().is_none_or(|policy| policy.awaiting_consent(context.settings).is_empty());
-    if is_harmless { context.shell.converge_and_apply() } else { context.shell.converge() }
 }
 
 pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
