@@ -309,6 +309,7 @@ fn the_snapshots_of_a_schedule_that_is_gone_are_deleted_by_their_age() {
         (|it| it.snapshot("old", "live", 19, DLM).with_new_policy(), "old"),
         (|it| it.orphan().with_new_policy().keeping(30), "orphan:Recent"),
         (|it| it.orphan().with_new_policy().keeping(30).older_than(1), "orphan"),
+        (|it| it.orphan().set(|it| it.policies = Policies::default()), "orphan:Recent"),
         // Nothing shows that the deleted policy was ours.
         (|it| weekly(it, 15).with_new_policy(), "weekly:NotOurs"),
     ]);

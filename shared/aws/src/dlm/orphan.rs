@@ -41,6 +41,8 @@ impl Policies {
             Some(retention) if self.is_of_present_policy(snapshot) => volume
                 .is_none_or(|volume| volume.is_retired(&cluster))
                 .then_some(Orphan { has_schedule: true, retention }),
+            // Until converge has created the policy again, nothing shows the retention.
+            None if self.ours.is_empty() => Some(Orphan { has_schedule: false, retention: SignedDuration::MAX }),
             // If somebody deletes the policy by mistake, its snapshots stay as long as those of the new one.
             retention => {
                 Some(Orphan { has_schedule: false, retention: retention.unwrap_or_default().max(LEFTOVERS_KEPT) })
