@@ -84,6 +84,43 @@ def test_an_emptied_etcd_stays_critical_whoever_checks_it(aws, stack, cluster):
     assert stack.run(minutes=45) == [] and "another Kubernetes cluster" in stack.text
 
 
+def test_an_emptied_etcd_is_not_hidden_by_a_failed_drill(aws, stack, cluster):
+    aws.fail("ebs", "StartSnapshot", code="AccessDeniedException", status=403)
+    assert aws.command("drill", NAME).returncode == 1
+    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    aws.advance(minutes=1)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    write_created(aws, cluster)
+    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    assert "empty" in aws.messages[-1]["message"]
+
+
+def test_an_emptied_etcd_is_not_resolved_by_time(aws, stack, cluster):
+    aws.advance(minutes=1)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    write_created(aws, cluster)
+    assert len(stack.run(minutes=30)) == 1
+    aws.advance(days=8)
+    assert stack.run(minutes=45) == [] and not stack.audits[-1]["findings"]
+
+
+def test_a_change_of_the_policy_does_not_resolve_lost_snapshots(aws, stack, cluster):
+    aws.advance(days=3)
+    for snapshot in [one for one in aws.ec2.snapshots.values() if one.start_time.day == 23]:
+        aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
+    assert stack.run(minutes=30) == [f"WARNING: retention wrong for {NAME}"]
+    aws.settings["RETAIN_COUNT"] = "20"
+    assert not any("RESOLVED" in subject for subject in stack.run(minutes=75))
+
+
+def test_a_daily_check_that_aws_has_refused_is_repeated(aws, stack):
+    stack.add_cluster()
+    denial = aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
+    assert stack.run(minutes=15) == [] and stack.text.startswith("CRITICAL")
+    denial.count = 0
+    assert stack.run(minutes=30) == [] and stack.text.startswith("OK")
+
+
 def test_a_harmless_repair_of_the_control_file_ends_by_itself(aws, stack, cluster):
     aws.advance(minutes=1)
     write_created(aws, cluster)
@@ -111,8 +148,19 @@ def test_a_lost_member_is_only_resolved_when_it_has_data(aws, stack, is_filled):
     put_on(aws, cluster, {"main/b": None})
     assert stack.run(hours=2) == [] and "explain one-lost-member" in stack.text
     cluster.lose_volumes("main/c")
+    stack.working.clear()
+    assert stack.run(minutes=30) == [LOST]
+    assert "etcd has lost its quorum" in stack.text and "etcd-backup restore" in stack.text
+
+
+def test_a_member_with_damaged_data_does_not_count_for_the_quorum(aws, stack):
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    aws.advance(hours=1)
+    put_on(aws, cluster, {"main/b": None})
+    cluster.back_up()
+    cluster.lose_volumes("main/c")
     text = aws.command("audit").stdout
-    assert "etcd has lost its quorum" in text and "etcd-backup restore" in text
+    assert "may have lost its quorum" in text and "from main/b" in text
 
 
 def test_stopped_backups_are_not_resolved_while_nobody_can_see_them(aws, stack, cluster):
@@ -132,6 +180,14 @@ def test_nodes_that_do_not_come_back_are_critical(aws, stack, cluster):
     aws.zones_without_capacity = {"eu-west-2a"}
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     assert stack.run(minutes=30) == [f"CRITICAL: etcd is down for {NAME}"]
+
+    # The node comes back, but etcd doesn't.
+    stack.working.clear()
+    aws.after_attaching.clear()
+    aws.advance(minutes=10)
+    aws.zones_without_capacity = set()
+    assert stack.run(minutes=60) == [f"CRITICAL: backups stopped for {NAME}"]
+    assert not any(audit["text"].startswith("OK") for audit in stack.audits[-3:])
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,7 @@ class Day:
         self.large, self.small = clusters
         self.choose(random.choice(clusters))
         self.expected = []
+        self.loses_data = False
         self.audit = {}
         self.first_message = len(aws.messages)
 
@@ -77,6 +78,7 @@ class Day:
 
     def lose_cluster(self):
         self.cluster.lose_volumes()
+        self.loses_data = True
         self.expect("volume_missing")
 
     def has_missed_a_run(self):
@@ -115,7 +117,7 @@ class Day:
         """Only once, because the new Kubernetes cluster always has the same UID."""
         if getattr(self.cluster, "was_empty", False):
             return
-        self.cluster.was_empty = True
+        self.cluster.was_empty = self.loses_data = True
         names = [member.removeprefix("main/") for member in self.cluster.members if member.startswith("main/")]
         put_on(self.aws, self.cluster, {f"main/{name}": replaced_image("main", names, name) for name in names})
         self.expect("not_restorable")
@@ -188,16 +190,22 @@ class Day:
         return told, {*re.findall(r"The finding (\w+) of (\S+) is resolved", text)}
 
     def check_alerts(self, standing):
-        """`standing` has what was told and isn't resolved."""
+        """`standing` has what was told and isn't resolved, and whether that was a loss of etcd's data."""
         self.audit_twice()
         unreadable = self.random.choice(["dlm GetLifecyclePolicies", "ec2 DescribeInstances", "dynamodb Scan"])
         outage = self.aws.fail(*unreadable.split(), count=99, code="AccessDenied", status=403)
         told, resolved = self.audit_twice()
         outage.count = 0
+        same = {fault for fault, lost_data in standing.items() if lost_data == self.loses_data}
         faults = {(kind, name) for kind, name, _ in self.expected}
-        assert faults <= standing | told and not faults & resolved, (faults, standing, told, resolved)
-        assert told <= faults | {(kind, name) for kind, name, _ in self.gaps()} and not told & standing
-        return (standing | told) - resolved
+        assert faults <= same | told and not faults & resolved, (faults, standing, told, resolved)
+        news = (faults | {(kind, name) for kind, name, _ in self.gaps()}) - same
+        if "DescribeInstances" in unreadable:
+            # The audit then can't see the untagged volumes of a restore, but only that etcd has none.
+            news |= {("volume_missing", name) for kind, name in faults if kind == "restore_unfinished"}
+        assert told <= news, f"Without {unreadable}: {self.aws.messages[-1]['message']}"
+        standing = standing | dict.fromkeys(told, self.loses_data)
+        return {fault: lost_data for fault, lost_data in standing.items() if fault not in resolved}
 
     def follow_advice(self):
         """Does what the alert says."""
@@ -233,7 +241,7 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
     aws.settings = {"RETAIN_COUNT": "4", "HOURLY_RETAIN_COUNT": "8", "DRILL_INTERVAL_DAYS": "30"}
     aws.invoke("converge", {})
     aws.advance(days=2)
-    log, counts, standing = [], [*DAYS.values()], set()
+    log, counts, standing = [], [*DAYS.values()], {}
     for happening in chance.sample([*DAYS], counts=counts, k=sum(counts)):
         day = Day(aws, clusters, chance)
         day.wait_until(5, 50)
@@ -248,6 +256,6 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
         delete_old_snapshots(aws)
     day = Day(aws, clusters, chance)
     aws.advance(days=5)
-    assert day.found() == [] and day.check_alerts(standing) == set()
+    assert day.found() == [] and day.check_alerts(standing) == {}
     drilled = [cluster["last_drill"] for cluster in day.audit["clusters"]]
     assert all(drill["at"] > f"{aws.now - timedelta(days=32):%F}" for drill in drilled), drilled

@@ -108,6 +108,9 @@ pub struct Finding {
     /// Whether a restore would fail because of this, whatever the latest check has found.
     #[serde(skip)]
     pub is_obstacle: bool,
+    /// Whether etcd's data is gone, or may be.
+    #[serde(skip)]
+    pub is_data_loss: bool,
 }
 
 impl Finding {
@@ -126,6 +129,7 @@ impl Finding {
 
             cause: None,
             is_obstacle: false,
+            is_data_loss: false,
         }
     }
 
@@ -143,6 +147,10 @@ impl Finding {
     pub fn obstacle_if(mut self, is_obstacle: bool) -> Self {
         self.is_obstacle = is_obstacle;
         self
+    }
+
+    pub fn data_loss_if(self, is_data_loss: bool) -> Self {
+        Self { is_data_loss, ..self }
     }
 
     /// The clusters that it is about.
@@ -190,17 +198,25 @@ pub struct FindingKey {
     pub cluster: Option<ClusterName>,
     pub kind: Kind,
     pub severity: Severity,
+    /// Without this, one lost member would hide the loss of the quorum, and a failed drill an emptied etcd.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_data_loss: bool,
 }
 
 impl FindingKey {
     /// The key of a finding that wasn't joined with others.
     pub fn of(finding: &Finding) -> Self {
-        Self { cluster: finding.cluster.clone(), kind: finding.kind, severity: finding.severity }
+        Self {
+            cluster: finding.cluster.clone(),
+            kind: finding.kind,
+            severity: finding.severity,
+            is_data_loss: finding.is_data_loss,
+        }
     }
 
-    pub fn with_other_severity(&self) -> Self {
-        let severity = if self.severity == Severity::Critical { Severity::Warning } else { Severity::Critical };
-        Self { severity, ..self.clone() }
+    /// Whether both are the same finding, however bad each is.
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.cluster == other.cluster && self.kind == other.kind
     }
 }
 

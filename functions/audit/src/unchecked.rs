@@ -3,7 +3,7 @@
 use etcd_backup_aws::sns::Subscribers;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
-use etcd_backup_core::format::short_list;
+use etcd_backup_core::format::{short_list, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
@@ -12,7 +12,11 @@ use etcd_backup_core::state_store;
 use itertools::Itertools;
 
 use crate::checks::Results;
+use crate::checks::snapshots::latest_snapshot;
+use crate::checks::state_store::overdue_stores;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
+use crate::finding::Finding;
 use crate::verdict::Verdict;
 
 /// How many clusters a sentence names.
@@ -37,6 +41,9 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
         if let state @ ClusterState::Unknown(_) = cluster.health.state() {
             doubts.push(format!("{name}: {}", state.text()));
         }
+        if !results.findings.iter().flat_map(Finding::all_clusters).contains(name) {
+            doubts.extend(awaited_backup(context, cluster));
+        }
         if let ClusterState::InUse { .. } = cluster.health.state() {
             doubts.extend(cluster.health.all_members().filter_map(|member| doubt_of_member(name, member)));
         }
@@ -49,6 +56,20 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
         doubts.push(format!("It is unknown whether {} can be restored, because {why}.", short_list(names, NAMED_MAX)));
     }
     doubts
+}
+
+/// For a cluster without findings: a backup that is late, but excused by a change.
+fn awaited_backup(context: &Context, cluster: &AuditedCluster) -> Option<String> {
+    let name = &cluster.name;
+    if overdue_stores(cluster, context.now).next().is_some() {
+        return Some(format!("{name} has just started, and no backup of kops shows yet that etcd works."));
+    }
+    let run = context.due_run;
+    let is_late = |key| latest_snapshot(cluster, key).is_some_and(|latest| latest < run);
+    let has_changed =
+        context.account.policy()?.modified > run && context.last_change(cluster, cluster.volumes()) <= run;
+    (has_changed && cluster.etcd.volumes.keys().any(is_late))
+        .then(|| format!("{name} has no snapshot since {}, perhaps because the DLM policy has changed.", utc(run)))
 }
 
 /// Both are usual for some minutes. If they last, the next snapshot that a check reads leads to a finding.

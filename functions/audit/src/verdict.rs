@@ -6,7 +6,7 @@
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{BackupError, COMPARED_WITHIN};
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::utc;
+use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
@@ -40,10 +40,10 @@ impl Verdict {
 
 /// The verdict, and the finding that explains it. `has_obstacle` is true if another finding prevents a restore.
 pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
-    if has_obstacle {
-        return (Verdict::No, None);
-    }
     let (verdict, finding) = by_latest_check(context, cluster);
+    if has_obstacle {
+        return (Verdict::No, finding.filter(|finding| finding.is_data_loss));
+    }
     match crashed(context, cluster) {
         Some(crash) if verdict != Verdict::No => (Verdict::INCONCLUSIVE, Some(crash)),
         _ => (verdict, finding),
@@ -54,13 +54,14 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
+    if let Some(finding) = may_be_emptied(cluster, check) {
+        return (Verdict::No, Some(finding));
+    }
     match (check.is_restorable(), &check.outcome) {
-        (Some(true), Ok(plan)) => {
-            match may_be_emptied(cluster, check).or_else(|| no_backup_left(context, cluster, check)) {
-                Some(finding) => (Verdict::No, Some(finding)),
-                None => (Verdict::Yes, bad_backups(context, cluster, plan)),
-            }
-        }
+        (Some(true), Ok(plan)) => match no_backup_left(context, cluster, check) {
+            Some(finding) => (Verdict::No, Some(finding)),
+            None => (Verdict::Yes, bad_backups(context, cluster, plan)),
+        },
         (None, _) => (Verdict::INCONCLUSIVE, Some(inconclusive(context, cluster, check))),
         (_, Err(problem)) if awaits_first_snapshots(context, cluster, problem) => {
             (Verdict::Unknown("the first snapshots aren't due yet"), None)
@@ -86,7 +87,7 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
             locks::long_lock(cluster).unwrap_or_default()
         ));
         let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
-        return Finding::critical(Kind::NotRestorable, message, keep.unwrap_or_default());
+        return Finding::critical(Kind::NotRestorable, message, keep.unwrap_or_default()).data_loss_if(true);
     }
     let cause = problem.and_then(Problem::aws_error).map(|error| format!("{} {:?}", error.operation, error.code));
     Finding { cause, ..Finding::critical(Kind::NotRestorable, message, check_again(context, cluster)) }
@@ -113,13 +114,17 @@ fn may_be_emptied(cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
     let created_at = cluster.state_store.backup_store(main).and_then(|store| store.created_at);
     let restored_at = cluster.etcd.restored_at();
     let began_at = blank_since.max(created_at).filter(|at| !check.covers(*at) && Some(*at) > restored_at)?;
+    // A new cluster had nothing to lose.
+    if cluster.backups.iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
+        return None;
+    }
     let message = format!(
         "etcd of {} may have been replaced by an empty one at {}. No check has read a good backup from after that.",
         cluster.name,
         utc(began_at)
     );
     let next_step = advice!("See whether your data is there:").command(ShellCommand::new("kubectl get namespaces"));
-    Some(Finding::critical(Kind::NotRestorable, message, next_step))
+    Some(Finding::critical(Kind::NotRestorable, message, next_step).data_loss_if(true))
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
@@ -139,7 +144,15 @@ fn bad_backups(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Opti
         return None;
     }
     let (at, name) = (utc(plan.began_at), &cluster.name);
-    let message = format!("The check of {at} could not use these new backups of {name}:\n{}", plan.bad_backups);
+    let sources = plan
+        .bad_backups
+        .backups()
+        .map(|backup| backup.member.as_ref().map_or("kops".to_owned(), |member| format!("{MAIN}/{member}")));
+    let message = format!(
+        "The check of {at} could not use the newest backups of {name} from {}:\n{}",
+        list(sources),
+        plan.bad_backups
+    );
     Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)))
 }
 

@@ -28,8 +28,10 @@ use crate::{Context, apply, locks, plan};
 const RUN_SECONDS_MIN: u64 = 10 * 60;
 /// While the first drill waits for a first backup, the daily run is repeated after this time.
 const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
-/// kops makes a backup this often, which may have the evidence that a check lacks.
-const REVIEWED_EVERY: SignedDuration = SignedDuration::from_mins(15);
+/// This is a little less than the time between two audits, so that the second one of them has a newer check.
+const REVIEWED_EVERY: SignedDuration = SignedDuration::from_mins(13);
+/// A daily check that AWS has refused or failed is repeated for this time.
+const RETRIED_WITHIN: SignedDuration = SignedDuration::from_hours(2);
 /// If the evidence hasn't come within this time, only the daily runs go on looking for it.
 const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 
@@ -131,7 +133,7 @@ fn lacks_evidence(check: &Check, volumes: &[Volume], created_at: Option<Timestam
         || created_at.is_some_and(|at| is_recent(at) && !check.covers(at))
 }
 
-/// Repeats the check of a cluster if it lacks evidence.
+/// Repeats the check of a cluster if it lacks evidence, or if a call has failed.
 async fn review_check(
     context: Context<'_>,
     cluster: &ClusterName,
@@ -146,7 +148,12 @@ async fn review_check(
     }
     let store = state_store::read(context.aws, context.settings, cluster).await;
     let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
-    if remembered.check.as_ref().is_some_and(|check| lacks_evidence(check, volumes, created_at, now)) {
+    // Otherwise one bad minute of AWS would be a finding for a whole day.
+    let may_retry = record.latest().is_some_and(|run| now < run.began_at + RETRIED_WITHIN);
+    let has_aws_failed = |check: &Check| check.outcome.as_ref().is_err_and(|problem| problem.aws_error().is_some());
+    if let Some(check) = &remembered.check
+        && (lacks_evidence(check, volumes, created_at, now) || may_retry && has_aws_failed(check))
+    {
         plan::check(context, &Event::new(Action::Plan, cluster)).await?;
     }
     Ok(())

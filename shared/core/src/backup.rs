@@ -236,6 +236,11 @@ impl BackupMetadata {
 pub struct Unusable(Truncated<(Backup, Option<Verification>), 3>);
 
 impl Unusable {
+    /// The first few.
+    pub fn backups(&self) -> impl Iterator<Item = &Backup> {
+        self.0.items.iter().map(|(backup, _)| backup)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -46,7 +46,7 @@ pub struct Health {
     etcd_clusters: BTreeMap<EtcdClusterName, Vec<Member>>,
     is_between_volumes: bool,
     state: ClusterState,
-    bad_backups: Unusable,
+    bad_backups: Vec<(Backup, Verification)>,
 }
 
 /// A member of an etcd cluster.
@@ -138,7 +138,15 @@ impl Health {
 
     /// Whether most members are known to have data. [`Self::needs_restore`] also counts those that probably have.
     pub fn has_proven_quorum(&self, etcd_cluster: &EtcdClusterName) -> bool {
-        most(self.members(etcd_cluster), |member| member.has_data() && member.filling == Filling::Done)
+        let is_damaged = |member: &Member| {
+            let own = member.volume.clone().map(Source::Volume);
+            self.bad_backups
+                .iter()
+                .any(|(one, found)| Some(&one.source) == own.as_ref() && matches!(found, Verification::Damaged(_)))
+        };
+        most(self.members(etcd_cluster), |member| {
+            member.has_data() && member.filling == Filling::Done && !is_damaged(member)
+        })
     }
 
     /// The members of `main` whose new volume isn't known to have data.
@@ -149,8 +157,8 @@ impl Health {
     /// For each member of `main` that should have data, the newest snapshot that was read, unless that is good.
     ///
     /// It also has kops's newest backup, if that can't be read.
-    pub fn bad_backups(&self) -> &Unusable {
-        &self.bad_backups
+    pub fn bad_backups(&self) -> Unusable {
+        self.bad_backups.iter().cloned().collect()
     }
 
     /// Whether a restore has taken away the old volumes of any etcd cluster, and hasn't given it the new ones.

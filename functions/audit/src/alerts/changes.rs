@@ -30,7 +30,7 @@ impl History {
 pub struct Changes {
     pub new: BTreeSet<FindingKey>,
     pub resolved: BTreeSet<FindingKey>,
-    /// These end without a message, because their cluster is gone, or because they go on with the other severity.
+    /// These end without a message, because they have expired, or because they go on with another severity.
     dropped: BTreeSet<FindingKey>,
     seen: BTreeSet<FindingKey>,
 }
@@ -42,16 +42,16 @@ impl Changes {
         let mut changes = Self { new: &confirmed - &before.sent, seen: found.clone(), ..Self::default() };
         let absent = &(&before.seen | &before.sent) - found;
         for key in absent {
-            let (absence, twin) = (absence(&key), key.with_other_severity());
-            let was_absent = !before.seen.contains(&key);
-            let has_changed_severity = was_absent && confirmed.contains(&twin);
-            if absence == Absence::NotAudited || has_changed_severity {
+            let absence = absence(&key);
+            let has_like = |keys: &BTreeSet<FindingKey>| keys.iter().any(|other| other.is_like(&key));
+            let has_changed_severity = !before.seen.contains(&key) && has_like(&confirmed);
+            if absence == Absence::Expired || has_changed_severity {
                 changes.dropped.insert(key);
-            } else if found.contains(&twin) {
+            } else if has_like(found) {
                 // The next audit shows whether it has changed its severity.
             } else if absence == Absence::Unproven {
                 changes.seen.insert(key);
-            } else if was_absent && !before.seen.contains(&twin) {
+            } else if !has_like(&before.seen) {
                 changes.resolved.insert(key);
             }
         }
@@ -74,7 +74,7 @@ mod tests {
     ///
     /// `?` can't read the facts, and for `x` the cluster is gone. `D` is a daily audit with `C`. `r` is "resolved".
     fn sent(audits: &str) -> String {
-        let key = |severity| FindingKey { cluster: None, kind: Kind::NotRestorable, severity };
+        let key = |severity| FindingKey { cluster: None, kind: Kind::NotRestorable, severity, is_data_loss: false };
         let mut history = History::default();
         let audit = |letter| {
             let severities = [("CBD", Severity::Critical), ("wB", Severity::Warning)];
@@ -85,7 +85,7 @@ mod tests {
             }
             let changes = Changes::decide(&history, &found, |_| match letter {
                 '?' => Absence::Unproven,
-                'x' => Absence::NotAudited,
+                'x' => Absence::Expired,
                 _ => Absence::Proven,
             });
             changes.apply(&mut history);

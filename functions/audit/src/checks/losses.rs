@@ -20,7 +20,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
         let next_step = advice!("If that was on purpose, do nothing: this finding ends 4 days after its last backup.")
             .then(deletion.next_step(name, context.shell))
             .then("All steps that bring it back: etcd-backup explain deleted-cluster");
-        return vec![Finding::critical(Kind::VolumeMissing, message, next_step).obstacle_if(true)];
+        return vec![Finding::critical(Kind::VolumeMissing, message, next_step).obstacle_if(true).data_loss_if(true)];
     }
     if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {
         return Vec::new();
@@ -29,7 +29,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     if health.all_members().all(|member| member.volume.is_none()) {
         let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
         let finding = Finding::critical(Kind::VolumeMissing, message, next_step);
-        return vec![finding.obstacle_if(cluster.backups.is_empty())];
+        return vec![finding.obstacle_if(cluster.backups.is_empty()).data_loss_if(true)];
     }
     health.etcd_clusters().flat_map(|etcd_cluster| of_etcd_cluster(cluster, etcd_cluster, &next_step)).collect()
 }
@@ -38,7 +38,9 @@ fn of_etcd_cluster(cluster: &AuditedCluster, etcd_cluster: &EtcdClusterName, nex
     let name = &cluster.name;
     let members = cluster.health.members(etcd_cluster);
     let needs_restore = cluster.health.needs_restore(etcd_cluster);
-    let finding = |message: String| Finding::critical(Kind::VolumeMissing, message, next_step.clone());
+    let is_data_loss = etcd_cluster.is_main() && !cluster.health.has_proven_quorum(etcd_cluster);
+    let finding =
+        |message: String| Finding::critical(Kind::VolumeMissing, message, next_step.clone()).data_loss_if(is_data_loss);
     let all_have = |fault| members.iter().all(|member| member.fault == Some(fault));
     if all_have(VolumeFault::NoVolume) {
         let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
@@ -94,7 +96,7 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     }
     if !health.has_proven_quorum(&MAIN.into()) {
         return advice!(
-            "etcd may have lost its quorum, because another member has a new volume that may still be blank. If \
+            "etcd may have lost its quorum, because another member's volume may be blank or damaged. If \
              kubectl gets no answer, restore the cluster."
         )
         .and(plan);

@@ -113,7 +113,11 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     let finding = |message| Finding::warning(Kind::RetentionWrong, message, next_step);
     // For the others, snapshot_missing or volume_not_targeted says why.
     let judged = cluster.etcd.volumes.iter().filter(|(_, volumes)| gets_snapshots(context, volumes[0])).collect_vec();
-    let judged_of_main = judged.iter().filter(|(key, _)| key.is_main()).count();
+    let judged_of_main = cluster
+        .volumes_of(MAIN)
+        .into_iter()
+        .filter(|one| one.created > context.due_run || gets_snapshots(context, one))
+        .count();
     let daily = Runs::of_main(context, cluster);
     if !daily.missing.is_empty() && is_quorum(judged_of_main, cluster.health.members(&MAIN.into()).len()) {
         return Some(finding(format!(

@@ -87,10 +87,11 @@ pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<
 /// kops makes no backups while etcd has no quorum. If all volumes are attached, nothing else shows that.
 pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for store in stores_that_get_backups(cluster) {
+    for store in overdue_stores(cluster, context.now) {
         let (name, etcd_cluster) = (&cluster.name, &store.etcd_cluster);
         let newest = store.newest_backup(context.now).map(|backup| backup.at);
-        if newest.max(attached_since(cluster, store)) >= Some(backup_due_since(store, context.now)) {
+        // etcd-manager makes a backup soon after it has started.
+        if attached_since(cluster, store) >= Some(context.now - BACKUP_INTERVAL) {
             continue;
         }
         let newest =
@@ -108,23 +109,23 @@ pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
     findings
 }
 
-/// A working etcd has a backup from this time or later: three intervals ago.
-pub fn backup_due_since(store: &BackupStore, now: Timestamp) -> Timestamp {
+/// Whether kops has made no backup for three intervals.
+pub fn is_overdue(store: &BackupStore, now: Timestamp) -> bool {
     let interval = store.backup_interval.unwrap_or_default().max(BACKUP_INTERVAL);
-    now.checked_sub(interval.saturating_mul(3)).unwrap_or(Timestamp::MIN)
+    store.newest_backup(now).is_none_or(|newest| now.duration_since(newest.at) > interval.saturating_mul(3))
 }
 
 /// Leaves out the backup stores for which it is known why they get no backups.
-fn stores_that_get_backups<'a>(cluster: &'a AuditedCluster) -> impl Iterator<Item = &'a BackupStore> {
+pub fn overdue_stores<'a>(cluster: &'a AuditedCluster, now: Timestamp) -> impl Iterator<Item = &'a BackupStore> {
     let health = &cluster.health;
     let may_run = !health.state().is_down() && !cluster.is_restoring();
     let running = health.etcd_clusters().filter(move |name| may_run && !health.needs_restore(name));
     let stores = running.filter_map(|name| cluster.state_store.backup_store(name));
-    stores.filter(|store| store.files.contains(CREATED) && store.files.contains(SPEC))
+    stores.filter(move |store| store.files.contains(CREATED) && store.files.contains(SPEC) && is_overdue(store, now))
 }
 
 /// Since when most volumes of an etcd cluster are attached. A cluster that has just started has only old backups.
-fn attached_since(cluster: &AuditedCluster, store: &BackupStore) -> Option<Timestamp> {
+pub fn attached_since(cluster: &AuditedCluster, store: &BackupStore) -> Option<Timestamp> {
     let members = cluster.health.members(&store.etcd_cluster);
     let times = members.iter().filter_map(|member| Some(cluster.volume_of(member)?.attachment.as_ref()?.since));
     times.sorted().nth(members.len() / 2)

@@ -64,7 +64,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         made_at: now,
         surviving_data: surviving_data(situation, &state, &backup, began_at),
         state,
-        bad_backups: health.bad_backups().clone(),
+        bad_backups: health.bad_backups(),
         has_unfilled_member: health.unfilled().next().is_some(),
         backup,
         data,

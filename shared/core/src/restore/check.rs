@@ -9,6 +9,7 @@ use super::problem::Problem;
 use super::warning::Warning;
 use crate::advice::Advice;
 use crate::backup::{Backup, BackupMetadata};
+use crate::error::ErrorKind;
 use crate::ids::SnapshotId;
 use crate::shell::Shell;
 
@@ -32,7 +33,10 @@ impl Check {
 
     /// Whether it knows what has happened to etcd at this time. If it has passed, only its backup's time counts.
     pub fn covers(&self, time: Timestamp) -> bool {
-        self.outcome.as_ref().map_or(self.began_at, |plan| plan.backup.at) >= time
+        match &self.outcome {
+            Ok(plan) => plan.backup.at >= time,
+            Err(problem) => self.began_at >= time && problem.kind() != ErrorKind::NoBackup,
+        }
     }
 
     /// Why it hasn't passed, in the words of the plan.
