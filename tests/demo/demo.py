@@ -51,7 +51,7 @@ def show_functions(aws: Scene) -> None:
 
     aws.pass_time(DAY)
     aws.alerts()
-    tell("2. All etcd volumes are deleted. Within 30 minutes, the function audit alerts:")
+    tell("2. All etcd volumes are deleted. Within 30 minutes, the audit alerts:")
     aws.kops.lose_volumes()
     for _ in range(2):
         aws.advance(minutes=15)

@@ -11,7 +11,7 @@ from harness.shell import blocks, run_bash, section
 
 RUNBOOK = "docs/runbooks/lost-cluster.md"
 [PREPARE] = blocks(RUNBOOK, "1. Prepare")
-AUDIT, RESTORE, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:]]
+AUDIT, RESTORE, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:4]]
 [AT] = re.findall("`(--at .*?)`", section(RUNBOOK, "3. Read the plan"))
 TYPED = "k8s.mycompany.tld\n"
 
@@ -53,7 +53,7 @@ def test_the_last_step_is_the_rollback(aws, cluster):
     [snapshot] = [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id == old]
     aws.advance(minutes=10)
     plan = run_bash(aws, last_command_in(printed))
-    done = run_bash(aws, last_command_in(plan))
+    done = run_bash(aws, last_command_in(plan), typed=TYPED)
     assert " is done" in done and snapshot in done
     assert_runs_on(aws, cluster, {})
 

@@ -510,7 +510,7 @@ def test_a_definition_from_before_v1_is_accepted_and_drops_no_field(k8s):
     spec |= {"preserveUnknownFields": True, "subresources": {"status": {}}}
     old = new("apiextensions.k8s.io/v1beta1 CustomResourceDefinition", "relics.old.k8s.io", spec=spec)
     old["metadata"]["uid"] = "6f1c2a34-0000-4000-8000-000000000000"
-    k8s._etcd.put("/registry/apiextensions.k8s.io/customresourcedefinitions/relics.old.k8s.io", json.dumps(old))
+    k8s.etcd.put("/registry/apiextensions.k8s.io/customresourcedefinitions/relics.old.k8s.io", json.dumps(old))
     k8s.back_up()
     k8s.run("kubectl delete crd relics.old.k8s.io")
 

@@ -419,7 +419,7 @@ def assert_kops_has_nothing_to_do(aws, cluster):
         (duplicate_member, "MemberDuplicated"),
         (mistype_tag, "MemberDuplicated"),
         (claim_neighbours_volume, "MemberDuplicated"),
-        (damage_record, "AwsError"),
+        (damage_record, "RecordUnreadable"),
         (protect_node, "ControlPlaneNotReplaceable"),
         (suspend_group, "ControlPlaneNotReplaceable"),
         (attach_elsewhere, "ControlPlaneNotReplaceable"),

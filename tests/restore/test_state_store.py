@@ -210,13 +210,14 @@ def test_a_lifecycle_rule_is_found_before_it_deletes_a_file(aws, cluster):
 
 
 def test_old_backups_are_found(aws, cluster):
+    aws.advance(days=3)
     store = Store(aws, cluster)
     for file in store.read():
         if file.endswith(("_etcd_backup.meta", "etcd.backup.gz")):
             store.lose(file.removeprefix(store.folder))
-    store.write("2026-11-20T06:00:12Z-000042/_etcd_backup.meta")
+    store.write("2026-11-23T06:00:12Z-000042/_etcd_backup.meta")
     text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
-    assert "backups_stopped" in text and "The newest is from 2026-11-20 06:00 UTC" in text
+    assert "backups_stopped" in text and "The newest is from 2026-11-23 06:00 UTC" in text
     log = 'kubectl() { echo "GRPC server listening"; echo "$@: backup failed"; }'
     assert run_commands(aws, f"{log}\n{text}", "kubectl").endswith("k8s-app=etcd-manager-main: backup failed\n")
 
