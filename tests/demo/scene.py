@@ -3,7 +3,7 @@
 import json
 import re
 import textwrap
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from harness.aws import SCHEDULED_EVENT, Aws
@@ -16,6 +16,7 @@ STORE = "s3://my-kops-state"
 ETCD = "3.5.21"
 COLUMNS = 80
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+AUDIT_INTERVAL = timedelta(minutes=15)
 # The fixture has the volume of a real cluster at these two times. In between, the namespace `blog` was deleted.
 EARLIER, LATER = (time(backup["at"]) for backup in EXPECTED["backups"] if backup["name"] in ("earlier", "later"))
 
@@ -60,13 +61,17 @@ class Scene(Aws):
         end = self.now + duration
         while self.now < end:
             step = min(end - self.now, DAY)
+            audits = ((self.now - datetime.min) % AUDIT_INTERVAL + step) // AUDIT_INTERVAL
             self.advance(seconds=step.total_seconds())
             if self.kops.attached():
                 self.kops.back_up_by_kops(STORE, etcd=ETCD)
             if self.has_stack:
                 self.invoke("restore", SCHEDULED_EVENT)
                 if step == DAY:
-                    self.invoke("audit", {})
+                    self.invoke("audit", SCHEDULED_EVENT)
+                # It takes two audits to send a change.
+                for _ in range(min(audits, 2)):
+                    self.invoke("audit", {"alert": "changes"})
 
     def deploy_stack(self) -> str:
         """Returns what converge says."""

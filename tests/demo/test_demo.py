@@ -56,6 +56,11 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
     ), printed
 
 
+def test_the_playground_tells_a_loss_soon_and_once():
+    printed = run("playground.py", "set -e; deploy-stack; lose-volumes; pass-time 30m; pass-time 1h")
+    assert re.search("CRITICAL.*volume_missing.*has sent no alert", printed, re.DOTALL), printed
+
+
 def test_the_history_of_the_playground_has_no_gap_after_a_restore_or_with_a_stack():
     look = "delete-namespace; etcd-backup backup k8s.mycompany.tld; etcd-backup history k8s.mycompany.tld"
     printed = run(
