@@ -160,8 +160,11 @@ async fn read_snapshots(
             let mut snapshot = read_snapshot(snapshot).ok_or_else(|| incomplete(OPERATION))?;
             if keep(&snapshot) {
                 // The snapshots of a volume usually have the same tags. They share them, to save memory.
-                snapshot.tags = known_tags.get(&snapshot.tags).cloned().unwrap_or(snapshot.tags);
-                known_tags.insert(Arc::clone(&snapshot.tags));
+                if let Some(known) = known_tags.get(&snapshot.tags) {
+                    snapshot.tags = Arc::clone(known);
+                } else {
+                    known_tags.insert(Arc::clone(&snapshot.tags));
+                }
                 snapshots.push(snapshot);
             }
         }
