@@ -176,6 +176,17 @@ def test_stopped_backups_are_not_resolved_while_nobody_can_see_them(aws, stack, 
     assert stack.run(minutes=30) == [f"RESOLVED: backups stopped for {NAME}"]
 
 
+def test_stopped_and_lost_clusters_do_not_list_the_account_again(aws, stack):
+    stopped, lost = stack.add_cluster(), stack.add_cluster("lost.mycompany.tld")
+    stopped.scale_groups(0)
+    lost.lose_volumes()
+    aws.advance(minutes=10)
+    aws.calls.clear()
+    assert "stopped" in aws.invoke("audit", CHANGES)["text"]
+    filters = [str(call.parameters["Filters"]) for call in aws.calls if call.operation == "DescribeVolumes"]
+    assert sum("k8s.io/etcd/*" in one for one in filters) == 1 and not any(stopped.name in one for one in filters)
+
+
 def test_nodes_that_do_not_come_back_are_critical(aws, stack, cluster):
     aws.zones_without_capacity = {"eu-west-2a"}
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)

@@ -63,25 +63,28 @@ pub struct Listed<'a> {
     pub etcd: Cluster<'a>,
     /// Its volumes, also those without an etcd tag.
     pub volumes: Vec<&'a Volume>,
-    pub has_groups: bool,
+    /// How many control-plane nodes its autoscaling groups should have. `None` if it has no groups.
+    pub desired_nodes: Option<i32>,
 }
 
 impl Listed<'_> {
     /// Whether it has volumes or autoscaling groups, or has lost them in the last days.
     pub fn exists(&self, now: Timestamp) -> bool {
         !self.etcd.volumes.is_empty()
-            || self.has_groups
+            || self.desired_nodes.is_some()
             || self.volumes.iter().copied().any(shows_cluster)
             || self.etcd.latest_snapshots().any(|last| now.duration_since(last.started) <= AUDITED_AFTER_DELETION)
     }
 
-    /// Whether an etcd cluster or a member has no attached volume with its etcd tag.
+    /// Whether an etcd cluster or a member has no volume with its etcd tag, or none that is attached although it should be.
     fn lacks_volume(&self) -> bool {
         let etcd = &self.etcd;
-        let is_attached = |key| etcd.volumes.get(key).into_iter().flatten().any(|volume| volume.attachment.is_some());
+        let wants_nodes = self.desired_nodes > Some(0);
+        let has_volume =
+            |key| etcd.volumes.get(key).into_iter().flatten().any(|one| one.attachment.is_some() || !wants_nodes);
         etcd.etcd_clusters()
             .iter()
-            .any(|name| etcd.members.get(name).is_none_or(|members| !members.iter().all(is_attached)))
+            .any(|name| etcd.members.get(name).is_none_or(|members| !members.iter().all(has_volume)))
     }
 }
 
@@ -107,7 +110,7 @@ impl Account {
         let incomplete = clusters.iter().filter(|(_, listed)| listed.lacks_volume()).map(|(name, _)| name);
         let (state_stores, control_planes) = tokio::join!(
             join_all(clusters.keys().map(async |name| (name.clone(), state_store::read(aws, settings, name).await))),
-            join_all(incomplete.map(async |name| (name.clone(), control_plane::read(aws, name).await))),
+            join_all(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
         );
         account.state_stores = state_stores.into_iter().collect();
         account.control_planes = control_planes.into_iter().collect();
@@ -187,7 +190,7 @@ impl Account {
             let listed = Listed {
                 etcd: etcd.remove(&name).unwrap_or_default(),
                 volumes: volumes.remove(&Some(name.clone())).unwrap_or_default(),
-                has_groups: self.with_control_plane.contains_key(&name),
+                desired_nodes: self.with_control_plane.get(&name).copied(),
             };
             (name, listed)
         };

@@ -61,14 +61,14 @@ impl<'a> AuditedCluster<'a> {
             volumes: all_volumes.clone(),
             etcd: &listed.etcd,
             nodes: &nodes,
-            has_groups: listed.has_groups,
+            has_groups: listed.desired_nodes.is_some(),
             state_store: &state_store,
             backups: &backups,
             now,
         });
         let by_kops = state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(now));
         let exists = listed.exists(now) || by_kops.is_some_and(|last| now <= last.at + AUDITED_AFTER_DELETION);
-        let is_stopped = account.with_control_plane.get(&name) == Some(&0) && health.only_lacks_nodes();
+        let is_stopped = listed.desired_nodes == Some(0) && health.only_lacks_nodes();
         let (etcd, locks) = (listed.etcd, &account.locks);
         let cluster = Self {
             name,

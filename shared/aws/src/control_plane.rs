@@ -30,8 +30,21 @@ pub struct ControlPlane {
 
 /// Reads the control-plane nodes and the volumes of a cluster.
 pub async fn read(aws: &Aws, cluster: &ClusterName) -> Result<ControlPlane, AwsError> {
+    read_with(aws, cluster, volumes(aws, cluster)).await
+}
+
+/// Like [`read`], for a caller that already has all etcd volumes of the account. It doesn't list them again.
+pub async fn read_by_cluster_tags(aws: &Aws, cluster: &ClusterName) -> Result<ControlPlane, AwsError> {
+    read_with(aws, cluster, ec2::cluster_volumes(aws, cluster)).await
+}
+
+async fn read_with(
+    aws: &Aws,
+    cluster: &ClusterName,
+    volumes: impl Future<Output = Result<Vec<Volume>, AwsError>>,
+) -> Result<ControlPlane, AwsError> {
     let has_role = has_tag_key([ROLE_MASTER, ROLE_CONTROL_PLANE, ROLE_API_SERVER]);
-    let (mut volumes, nodes) = tokio::try_join!(volumes(aws, cluster), instances(aws, cluster, has_role))?;
+    let (mut volumes, nodes) = tokio::try_join!(volumes, instances(aws, cluster, has_role))?;
     let attached = nodes.values().flat_map(|node| &node.volumes);
     let unlisted = attached.filter(|id| volumes.iter().all(|volume| volume.id != **id)).collect();
     volumes.extend(ec2::volumes_by_id(aws, &unlisted).await?);
