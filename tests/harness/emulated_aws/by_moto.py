@@ -6,6 +6,7 @@ import secrets
 from functools import cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
+from xml.sax.saxutils import escape
 
 import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
@@ -48,7 +49,26 @@ def _dynamodb_answer(result: DynamoResult, context: responses.ActionContext) -> 
     return 200, {"Content-Type": "application/x-amz-json-1.0"}, json.dumps(result.result)
 
 
+def _s3_answer(response: S3Response, result: responses.ActionResult) -> tuple[int, dict[str, str], str]:
+    """Each audit lists hundreds of kops's backups. moto would parse the time of each, only to format it again."""
+    if response.data.get("Action") != "ListObjectsV2":
+        return responses.BaseResponse.serialized(response, result)
+    return 200, {"Content-Type": "application/xml"}, _s3_xml("ListBucketResult", result.result)
+
+
+def _s3_xml(name: str, value: Any) -> str:
+    """The lists of a listing are flattened: they have no element of their own."""
+    if isinstance(value, list):
+        return "".join(_s3_xml(name, item) for item in value)
+    if isinstance(value, dict):
+        text = "".join(_s3_xml(*member) for member in value.items())
+    else:
+        text = json.dumps(value) if isinstance(value, bool) else escape(str(value))
+    return f"<{name}>{text}</{name}>"
+
+
 DynamoResult.execute_result = _dynamodb_answer
+S3Response.serialized = _s3_answer
 
 
 def answer_by_moto(call: Call) -> Answer:
