@@ -17,12 +17,10 @@ use self::decide::{LockStep, Lockable};
 use crate::Context;
 
 /// Locks the snapshot that is due, if any. Returns the long lock, if this is the last good snapshot before a loss.
-///
-/// `kept` is the long lock that an earlier daily run has returned.
 pub async fn lock(
     context: Context<'_>,
     cluster: &ClusterName,
-    kept: Option<&LongLock>,
+    last_long_lock: Option<&LongLock>,
 ) -> Result<Option<LongLock>, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
         return Ok(None);
@@ -37,10 +35,11 @@ pub async fn lock(
     if catalog.snapshots.is_empty() || Cluster::find(cluster, &catalog.volumes, &catalog.snapshots).is_off() {
         return Ok(None);
     }
-    // DLM never deletes a snapshot that is locked when its turn comes, so it must stay as long as a daily one.
+    // DLM never deletes a snapshot that is locked when its retention ends. So a schedule with a shorter retention than
+    // the daily one doesn't count. Test: `test_a_snapshot_that_dlm_deletes_sooner_is_not_locked`.
     let retention = policy.retention(SCHEDULE_NAME);
     let stays = |one: &&Snapshot| {
-        one.schedule().is_some_and(|name| policy.retention(name).is_none_or(|kept| Some(kept) >= retention))
+        one.schedule().is_some_and(|name| policy.retention(name).is_none_or(|own| Some(own) >= retention))
     };
     let daily = catalog
         .snapshots
@@ -53,28 +52,34 @@ pub async fn lock(
     let latest_run = context.settings.daily.latest_run(Timestamp::now() - STARTED_WITHIN);
     loop {
         // A person may have locked a snapshot while the last one was read, and our lock could shorten theirs.
+        // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
         let locks = locks::all(aws).await?;
         let lockable = Lockable {
             backups: &catalog.backups,
             daily: &daily,
             retention,
             // A policy that was changed since may not have had that run. A healthy cluster would get the long lock.
-            latest_run: (policy.modified < latest_run).then_some(latest_run),
+            // Test: `test_another_start_time_is_no_loss`.
+            snapshot_due_since: (policy.modified < latest_run).then_some(latest_run),
             locks: &locks,
-            kept,
+            last_long_lock,
             mode,
             now: Timestamp::now(),
         };
-        let keep = |snapshot| LongLock { snapshot, at: Timestamp::now() };
+        let long_lock = |snapshot| LongLock { snapshot, at: Timestamp::now() };
         match lockable.next_step() {
             LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;
             }
-            LockStep::Lock { snapshot, mode, days } => {
+            LockStep::DailyLock { snapshot, days } => {
                 set_lock(aws, &snapshot, mode, days, locks.get(&snapshot)).await?;
-                return Ok((days == LONG_LOCK_DAYS).then(|| keep(snapshot)));
+                return Ok(None);
             }
-            LockStep::AlreadyKept(snapshot) => return Ok(Some(keep(snapshot))),
+            LockStep::LongLock { snapshot, mode } => {
+                set_lock(aws, &snapshot, mode, LONG_LOCK_DAYS, locks.get(&snapshot)).await?;
+                return Ok(Some(long_lock(snapshot)));
+            }
+            LockStep::AlreadyLongLocked(snapshot) => return Ok(Some(long_lock(snapshot))),
             LockStep::NoneGood(snapshots) => return Err(Problem::NothingToLock(snapshots)),
             LockStep::Nothing => return Ok(None),
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Doubt, Next, TAKEN_TOGETHER, Unusable};
 use etcd_backup_core::ids::{BackupId, SnapshotId};
-use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode, Locks, days};
+use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LockMode, Locks, days};
 use etcd_backup_core::restore::LongLock;
 use jiff::{SignedDuration, Timestamp};
 
@@ -15,11 +15,12 @@ pub struct Lockable<'a> {
     pub daily: &'a BTreeSet<BackupId>,
     /// How long DLM keeps the snapshots of that schedule.
     pub retention: Option<SignedDuration>,
-    /// The scheduled time of DLM's latest run that must have begun by now.
-    pub latest_run: Option<Timestamp>,
+    /// The scheduled time of DLM's latest run that must have begun by now. Without a good snapshot since then, the
+    /// cluster has had a loss. `None` if the DLM policy has changed since, so that any good snapshot rules out a loss.
+    pub snapshot_due_since: Option<Timestamp>,
     pub locks: &'a Locks,
     /// The long lock of an earlier daily run. It may have ended since.
-    pub kept: Option<&'a LongLock>,
+    pub last_long_lock: Option<&'a LongLock>,
     pub mode: LockMode,
     pub now: Timestamp,
 }
@@ -28,122 +29,145 @@ pub struct Lockable<'a> {
 pub enum LockStep {
     /// Read this backup, and then decide again.
     Read(Backup),
-    Lock {
+    DailyLock {
         snapshot: SnapshotId,
-        mode: LockMode,
         days: i32,
     },
+    LongLock {
+        snapshot: SnapshotId,
+        mode: LockMode,
+    },
     /// The last good snapshot before a loss has a lock that ours could only shorten.
-    AlreadyKept(SnapshotId),
-    /// These are all snapshots of the latest daily run. Only later ones are good.
+    AlreadyLongLocked(SnapshotId),
+    /// All of the newest daily snapshots are damaged or unreadable, but a later snapshot is good.
     NoneGood(Unusable),
     Nothing,
 }
 
 impl Lockable<'_> {
-    /// Usually, a snapshot of the latest run gets the daily lock.
+    /// Usually, one of the newest daily snapshots gets the daily lock.
     ///
-    /// If that run has left only bad or doubtful snapshots, or none, this counts as a loss: the last good snapshot gets
-    /// the long lock, before DLM deletes it. Test: `after_a_loss_the_last_good_snapshot_is_locked_once`.
+    /// If DLM's latest run has left only bad or doubtful snapshots, or none, this counts as a loss: the last good
+    /// snapshot gets the long lock, before DLM deletes it. Test: `after_a_loss_the_last_good_snapshot_is_locked_once`.
     pub fn next_step(&self) -> LockStep {
-        let read = self.filter(|backup| self.backups.known.contains_key(&backup.id));
-        let undoubted = match self.undoubted_snapshots(&read) {
+        let verified = self.completed_where(|backup| !self.is_unread(backup));
+        let undoubted = match self.undoubted_snapshots(&verified) {
             Ok(snapshots) => snapshots,
             Err(unread) => return LockStep::Read(unread.clone()),
         };
-        let is_of_run = |backup: &&Backup| self.latest_run.is_none_or(|run| backup.at >= run);
-        // A pending snapshot may turn out good, so it is no sign of a loss.
-        // Test: `each_day_one_good_snapshot_is_locked`.
-        let is_run_good = self.backups.all.iter().filter(is_of_run).any(|backup| backup.is_pending)
-            || undoubted.all.iter().filter(is_of_run).any(|backup| undoubted.metadata(backup).is_some());
-        let step = match undoubted.newest() {
-            _ if is_run_good => self.lock_daily(&read),
-            Next::Read(backup) => Some(LockStep::Read(backup.clone())),
-            Next::Take(backup, metadata) => self.keep(backup, metadata),
-            Next::Nothing => None,
-        };
-        step.unwrap_or(LockStep::Nothing)
+        if self.rules_out_loss(&undoubted) {
+            return self.daily_lock(&verified).unwrap_or(LockStep::Nothing);
+        }
+        match undoubted.newest() {
+            // This may still rule out a loss. On a usual day, it is the first step.
+            Next::Read(backup) => LockStep::Read(backup.clone()),
+            Next::Take(last_good, metadata) => self.long_lock(last_good, metadata).unwrap_or(LockStep::Nothing),
+            Next::Nothing => LockStep::Nothing,
+        }
+    }
+
+    /// Whether a snapshot since the due run is known to be good, or is pending and may turn out good.
+    /// Test: `each_day_one_good_snapshot_is_locked`.
+    fn rules_out_loss(&self, undoubted: &Backups) -> bool {
+        let pending = self.backups.all.iter().filter(|backup| backup.is_pending);
+        let good = undoubted.good().map(|(backup, _)| backup);
+        pending.chain(good).any(|backup| self.snapshot_due_since.is_none_or(|since| backup.at >= since))
     }
 
     /// The snapshots, without those from after a loss of etcd's data. `Err` is a backup to read first.
     ///
     /// The snapshots of an emptied etcd are good too, and would get the lock in place of those with the data.
     /// Test: `test_three_weeks_after_etcd_was_emptied_its_data_comes_back`.
-    fn undoubted_snapshots(&self, read: &Backups) -> Result<Backups, &Backup> {
-        let snapshots = self.filter(|backup| backup.id.snapshot().is_some());
-        let Next::Take(newest, own) = read.newest() else {
+    fn undoubted_snapshots(&self, verified: &Backups) -> Result<Backups, &Backup> {
+        let snapshots = self.completed_where(|backup| backup.id.snapshot().is_some());
+        let Next::Take(newest, newest_data) = verified.newest() else {
             return Ok(snapshots);
         };
         match self.backups.doubt(newest) {
             Doubt::Unknown(older) => Err(older),
             Doubt::No => Ok(snapshots),
-            Doubt::Yes(last) => Ok(snapshots.filter(|backup| {
-                last.is_some_and(|last| backup.at <= last.at)
-                    && snapshots.metadata(backup).is_none_or(|earlier| own.is_other_cluster(earlier))
+            Doubt::Yes(last_before_loss) => Ok(snapshots.filter(|backup| {
+                last_before_loss.is_some_and(|last| backup.at <= last.at)
+                    && snapshots.metadata(backup).is_none_or(|data| newest_data.is_other_cluster(data))
             })),
         }
-    }
-
-    fn filter(&self, condition: impl Fn(&Backup) -> bool) -> Backups {
-        self.backups.filter(|backup| !backup.is_pending && !backup.is_from_future(self.now) && condition(backup))
     }
 
     /// Gives the long lock to a snapshot, but only once for each loss.
     ///
     /// Otherwise the next daily run would renew a lock that has ended, or that an administrator has removed.
     /// Test: `test_the_last_snapshot_of_a_lost_cluster_is_locked_once_for_each_loss`.
-    fn keep(&self, backup: &Backup, metadata: &BackupMetadata) -> Option<LockStep> {
-        if self.kept.is_some_and(|kept| kept.is_after(backup, metadata)) {
+    fn long_lock(&self, backup: &Backup, metadata: &BackupMetadata) -> Option<LockStep> {
+        if self.last_long_lock.is_some_and(|lock| lock.is_newer_than_data(backup, metadata)) {
             return None;
         }
         let snapshot = backup.id.snapshot()?.clone();
         Some(match self.mode.for_long_lock(self.locks.get(&snapshot)) {
-            Some(mode) => LockStep::Lock { snapshot, mode, days: LONG_LOCK_DAYS },
-            None => LockStep::AlreadyKept(snapshot),
+            Some(mode) => LockStep::LongLock { snapshot, mode },
+            None => LockStep::AlreadyLongLocked(snapshot),
         })
     }
 
-    /// Locks one good snapshot of the latest run. `read` are the backups that somebody has read.
+    /// Locks one of the newest daily snapshots. `verified` are the backups that were read.
     ///
     /// The snapshot is read first, because a lock on a damaged one protects nothing.
     /// Test of each rule here: `each_day_one_good_snapshot_is_locked`.
-    fn lock_daily(&self, read: &Backups) -> Option<LockStep> {
+    fn daily_lock(&self, verified: &Backups) -> Option<LockStep> {
         let backups = self.backups;
-        let daily = self.filter(|backup| self.daily.contains(&backup.id)).all;
-        let latest = daily.first()?.at;
-        let run = daily.iter().take_while(|backup| backup.at + TAKEN_TOGETHER >= latest);
-        let is_unread = |backup: &Backup| !backups.known.contains_key(&backup.id);
-        let is_bad = |backup: &Backup| !is_unread(backup) && backups.metadata(backup).is_none();
+        let verified = verified.filter(|backup| backup.id.snapshot().is_some());
+        let mut newest = self.completed_where(|backup| self.daily.contains(&backup.id)).all;
+        let taken_at = newest.first()?.at;
+        newest.retain(|backup| backup.at + TAKEN_TOGETHER >= taken_at);
+
+        let is_good = |backup: &Backup| backups.metadata(backup).is_some();
+        let are_all_bad = newest.iter().all(|backup| !self.is_unread(backup) && !is_good(backup));
         // Good hourly snapshots must not hide that nothing was locked.
-        if run.clone().all(is_bad) && read.good().any(|(other, _)| other.id.snapshot().is_some() && other.at > latest) {
-            return Some(LockStep::NoneGood(run.map(|one| (one.clone(), backups.known[&one.id].clone())).collect()));
+        if are_all_bad && verified.good().any(|(later, _)| later.at > taken_at) {
+            let why = newest.iter().map(|backup| (backup.clone(), backups.known[&backup.id].clone()));
+            return Some(LockStep::NoneGood(why.collect()));
         }
         let (locked, mut unlocked): (Vec<_>, Vec<_>) =
-            run.partition(|backup| backup.id.snapshot().is_some_and(|id| self.locks.contains_key(id)));
-        if locked.iter().any(|backup| backups.metadata(backup).is_some()) {
+            newest.iter().partition(|backup| backup.id.snapshot().is_some_and(|id| self.locks.contains_key(id)));
+        if locked.into_iter().any(is_good) {
             return None;
         }
         // The member with the newest data comes first, because another one may be cut off or faulty.
-        if let Next::Take(best, _) = read.filter(|backup| backup.id.snapshot().is_some()).newest() {
+        if let Next::Take(best, _) = verified.newest() {
             unlocked.sort_by_key(|backup| backup.source != best.source);
         }
-        let is_good = |backup: &Backup| backups.metadata(backup).is_some() && !backups.is_doubtful(backup);
-        let backup = unlocked.into_iter().find(|backup| is_unread(backup) || is_good(backup))?;
-        // DLM never deletes a snapshot that is still locked when its turn comes. It would cost money for ever, so
-        // the lock ends a day earlier. Test: `test_only_a_lower_retention_leaves_orphans`.
-        let latest_end = backup.at + self.retention? - days(1);
-        let days = (1..=DAILY_LOCK_DAYS).rfind(|count| self.now + days(*count) <= latest_end)?;
-        if is_unread(backup) {
+        let may_be_locked =
+            |backup: &&Backup| self.is_unread(backup) || is_good(backup) && !backups.is_doubtful(backup);
+        let backup = unlocked.into_iter().find(may_be_locked)?;
+        let days = self.daily_lock_days(backup)?;
+        if self.is_unread(backup) {
             return Some(LockStep::Read(backup.clone()));
         }
-        Some(LockStep::Lock { snapshot: backup.id.snapshot()?.clone(), mode: self.mode, days })
+        Some(LockStep::DailyLock { snapshot: backup.id.snapshot()?.clone(), days })
+    }
+
+    /// For how many days a snapshot may be locked. `None` if the retention is unknown, or too short for a lock.
+    ///
+    /// DLM never deletes a snapshot that is still locked when its retention ends. It would cost money for ever, so the
+    /// lock ends a day earlier. Test: `test_only_a_lower_retention_leaves_orphans`.
+    fn daily_lock_days(&self, backup: &Backup) -> Option<i32> {
+        let latest_end = backup.at + self.retention? - days(1);
+        (1..=DAILY_LOCK_DAYS).rfind(|count| self.now + days(*count) <= latest_end)
+    }
+
+    /// The backups that meet a condition, without those that are pending or have a time in the future.
+    fn completed_where(&self, condition: impl Fn(&Backup) -> bool) -> Backups {
+        self.backups.filter(|backup| !backup.is_pending && !backup.is_from_future(self.now) && condition(backup))
+    }
+
+    fn is_unread(&self, backup: &Backup) -> bool {
+        !self.backups.known.contains_key(&backup.id)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use etcd_backup_core::backup::{Source, Verification};
-    use etcd_backup_core::lock::Lock;
+    use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock};
     use itertools::Itertools;
 
     use super::*;
@@ -196,16 +220,17 @@ mod tests {
             backups: &backups,
             daily: &daily,
             retention: Some(days(facts.split(' ').find_map(|fact| fact.parse().ok()).unwrap_or(14))),
-            latest_run: Some(NOW - HOUR - TAKEN_TOGETHER),
+            snapshot_due_since: Some(NOW - HOUR - TAKEN_TOGETHER),
             locks: &facts.split(' ').filter_map(lock).collect(),
-            kept: facts.contains("kept").then_some(&kept),
+            last_long_lock: facts.contains("kept").then_some(&kept),
             mode: LockMode::Governance,
             now: NOW,
         };
         match lockable.next_step() {
             LockStep::Read(backup) => format!("read {}", backup.id),
-            LockStep::Lock { snapshot, mode, days } => format!("{snapshot}:{mode}:{days}"),
-            LockStep::AlreadyKept(snapshot) => format!("{snapshot} is kept"),
+            LockStep::DailyLock { snapshot, days } => format!("{snapshot}:{}:{days}", lockable.mode),
+            LockStep::LongLock { snapshot, mode } => format!("{snapshot}:{mode}:{LONG_LOCK_DAYS}"),
+            LockStep::AlreadyLongLocked(snapshot) => format!("{snapshot} is kept"),
             LockStep::NoneGood(_) => "none is good".to_owned(),
             LockStep::Nothing => "nothing".to_owned(),
         }

@@ -88,7 +88,7 @@ impl Check {
             Some(last) if !last.is_other(&newest.metadata) => {
                 *last = LastGood { was_missed: last.was_missed, ..newest }
             }
-            // An emptied etcd never has the revision of a restore. This one is in another record, as with `--file`.
+            // The revision shows a restore, so etcd wasn't emptied. That restore isn't in our record, as with `--file`.
             Some(last) if newest.metadata.restored_at().is_some() => *last = newest,
             Some(last) if newest.at > last.at + COMPARED_WITHIN => {
                 *last = newest;
@@ -165,7 +165,7 @@ pub struct LongLock {
 
 impl LongLock {
     /// Whether the lock was set after this backup's data was written. Newer data means a new loss.
-    pub fn is_after(&self, backup: &Backup, metadata: &BackupMetadata) -> bool {
+    pub fn is_newer_than_data(&self, backup: &Backup, metadata: &BackupMetadata) -> bool {
         metadata.state_at(backup.at) <= self.at
     }
 }
