@@ -187,6 +187,38 @@ def test_a_longer_lock_of_a_person_stays(aws):
     assert "is locked until 2027-11-23" in findings(aws)["volume_missing"]["message"]
 
 
+def test_a_lock_that_a_person_sets_meanwhile_stays(aws):
+    managed_cluster(aws, HOURLY_RETAIN_COUNT="24")
+
+    def lock_while_it_is_read(call):
+        if call.operation == "ListSnapshotBlocks" and calls_of(aws, "DescribeLockedSnapshots"):
+            snapshot = call.parameters["SnapshotId"]
+            aws.boto("ec2").lock_snapshot(SnapshotId=snapshot, LockMode="governance", LockDuration=365)
+
+    aws.after_each_call.append(lock_while_it_is_read)
+    check(aws)
+    assert [*locks(aws).values()] == [("governance", 365)] and not calls_of(aws, "LockSnapshot")
+
+
+def test_a_snapshot_that_dlm_deletes_sooner_is_not_locked(aws):
+    managed_cluster(aws)
+    [policy] = aws.policies.values()
+    [daily] = policy.details["Schedules"]
+    short = {"Name": "Short", "CreateRule": daily["CreateRule"] | {"Times": ["06:45"]}, "RetainRule": {"Count": 2}}
+    policy.details["Schedules"].append(daily | short)
+    check(aws, days=1)
+    schedules = {id: aws.ec2.tags[id].get("aws:dlm:lifecycle-schedule-name") for id in aws.ec2.snapshots}
+    assert "Short" in schedules.values() and [schedules[id] for id in locks(aws)] == [daily["Name"]]
+
+
+def test_another_start_time_is_no_loss(aws):
+    managed_cluster(aws)
+    aws.settings["START_TIME"] = "06:20"
+    assert aws.invoke("converge", {})["outcome"] == "changed"
+    check(aws)
+    assert [*locks(aws).values()] == [("governance", 7)]
+
+
 @pytest.mark.parametrize("why", ["none", "no stack", "not managed", "off", "deleted"])
 def test_when_nothing_is_locked(aws, why):
     cluster = managed_cluster(aws, SNAPSHOT_LOCK="none" if why == "none" else "governance")

@@ -268,6 +268,7 @@ impl<'a> Observation<'a> {
     /// The members that the tags of these volumes name. Without such tags, kops's spec or the snapshots name them.
     ///
     /// The volumes come first. The spec may have members that a restore could not start, which would count as lost.
+    /// Test: `the_spec_only_names_the_members_if_no_volume_does`.
     fn member_keys(&self, etcd_cluster: &EtcdClusterName, volumes: &[&Volume]) -> BTreeSet<MemberKey> {
         let memberships = volumes.iter().filter_map(|volume| Membership::of(&volume.tags)?.ok());
         let mut keys = BTreeSet::from_iter(memberships.flat_map(|membership| membership.all_members));
@@ -308,8 +309,8 @@ impl<'a> Observation<'a> {
 
     /// Whether a volume counts as blank.
     ///
-    /// Without better evidence, a later backup of kops counts against that. Otherwise a running etcd whose members were
-    /// replaced one by one would seem to need a restore.
+    /// If no backup shows whether it is filled, a later backup of kops means that it isn't blank. Otherwise a running
+    /// etcd whose members were replaced one by one would seem to need a restore.
     fn is_blank(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> bool {
         // kops only makes a backup while etcd answers with its members (etcd-manager, `pkg/controller/controller.go`).
         let shows_quorum = |backup: &Backup| {

@@ -7,6 +7,7 @@ use crate::cluster::tags::Tags;
 use crate::cluster::{Attachment, VolumeKind};
 use crate::ids::BackupId;
 use crate::state::StateName;
+use crate::state_store::Spec;
 
 const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 
@@ -74,10 +75,10 @@ fn attached(id: &str, tags: Tags) -> Volume {
 }
 
 fn state_with(volumes: &[Volume], backups: &Backups) -> ClusterState {
-    health_with(volumes, backups).state().clone()
+    health_with(volumes, backups, &StateStore::default()).state().clone()
 }
 
-fn health_with(volumes: &[Volume], backups: &Backups) -> Health {
+fn health_with(volumes: &[Volume], backups: &Backups, state_store: &StateStore) -> Health {
     let name = &"k8s".into();
     let node = ControlPlaneNode {
         is_terminating: false,
@@ -91,7 +92,7 @@ fn health_with(volumes: &[Volume], backups: &Backups) -> Health {
         etcd: &Cluster::find(name, volumes, []),
         nodes: &[("i-1".into(), node)].into(),
         has_groups: true,
-        state_store: &StateStore::default(),
+        state_store,
         backups,
         now: NOW,
     };
@@ -165,10 +166,24 @@ fn only_evidence_shows_that_a_volume_is_filled() {
             let source = if "kKu".contains(letter) { Source::StateStore } else { Source::Volume("b".into()) };
             backups.add(vec![Backup { id, at: NOW - hours.hours(), source, member: None, is_pending: false }]);
         }
-        let health = health_with(&volumes, &backups);
+        let health = health_with(&volumes, &backups, &StateStore::default());
         let found = (health.members(&MAIN.into())[1].filling, !health.bad_backups().is_empty());
         assert_eq!(found, (filling, has_bad_snapshot), "{letters}");
     }
+}
+
+#[test]
+fn the_spec_only_names_the_members_if_no_volume_does() {
+    let spec = Spec::parse("spec: {etcdClusters: [{name: main, etcdMembers: [{name: a}, {name: b}, {name: c}]}]}");
+    let store = StateStore { spec, ..StateStore::default() };
+    let members = |volumes: &[Volume]| {
+        let health = health_with(volumes, &Backups::default(), &store);
+        health.all_members().map(|member| &member.key).join(" ")
+    };
+    let tags = [("KubernetesCluster", "k8s"), ("k8s.io/etcd/main", "a/a")];
+    let only = attached("vol-a", tags.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+    assert_eq!(members(&[only]), "main/a");
+    assert_eq!(members(&[]), "main/a main/b main/c");
 }
 
 #[test]
