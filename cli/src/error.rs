@@ -83,9 +83,9 @@ impl From<AwsError> for Failure {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         let kind = match error {
-            ReadError::Unreadable(_) => ErrorKind::FileError,
+            ReadError::Unreadable(_) | ReadError::Unsupported(_) => ErrorKind::FileError,
             ReadError::DiskFull => ErrorKind::DiskTooSmall,
-            _ => ErrorKind::BackupDamaged,
+            ReadError::Damaged(_) => ErrorKind::BackupDamaged,
         };
         Self::new(kind, error.to_string())
     }

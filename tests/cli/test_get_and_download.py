@@ -194,6 +194,12 @@ def test_a_file_without_a_slash_is_an_error_that_suggests_one(tmp_path):
     run("get", "./snapshot.db", cwd=tmp_path)
 
 
+def test_a_database_that_is_too_large_is_not_called_damaged(before):
+    os.truncate(before, 17 << 30)
+    error = json.loads(run("get", before, "-o", "json", status=1).stdout)
+    assert error["errorType"] == "FileError" and "too large" in error["errorMessage"]
+
+
 def test_kinds_are_named_as_for_kubectl(before):
     for kind in ("Deployment", "deployment", "deployments", "deploy", "deployments.apps"):
         assert names(get(before, kind)) == ["Deployment web"]

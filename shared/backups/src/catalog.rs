@@ -195,8 +195,8 @@ impl<'a> Catalog<'a> {
         let own = path.to_owned();
         run_blocking(move || open::local_file(&own)).await.map_err(|error| match error {
             ReadError::DiskFull => self.too_small(None),
-            ReadError::Unreadable(reason) => BackupError::FileUnreadable { path: path.into(), reason },
-            error => BackupError::FileDamaged { path: path.into(), reason: error.to_string() },
+            ReadError::Damaged(reason) => BackupError::FileDamaged { path: path.into(), reason },
+            error => BackupError::FileUnreadable { path: path.into(), reason: error.to_string() },
         })
     }
 
