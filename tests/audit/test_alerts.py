@@ -495,6 +495,7 @@ def test_a_call_that_keeps_failing_is_in_the_daily_list(aws, stack, cluster):
     aws.fail("s3", "*", count=10**6)
     assert aws.invoke("audit", SCHEDULED_EVENT)["alerted"]
     assert aws.messages[-1]["subject"].startswith("WARNING: not everything was checked")
+    assert "\netcd-backup audit" in aws.messages[-1]["message"]
 
 
 # Noise

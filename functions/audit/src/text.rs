@@ -34,13 +34,15 @@ pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
 
 /// An alert with findings, the worst first. Without any, it is about what was not checked.
 pub fn alert(audit: &Audit, told: &[Finding], invocation: &Invocation) -> Alert {
-    let subject = match told.first() {
-        Some(first) => {
-            let severity = <&str>::from(first.severity).to_uppercase();
-            format!("{severity}: {}{}", worst_title(told), for_clusters(worst(told).flat_map(Finding::all_clusters)))
-        }
-        None => "WARNING: not everything was checked".to_owned(),
+    let Some(first) = told.first() else {
+        let news =
+            advice!("A call to AWS has failed, so the audit may have missed a loss. To see whether it still fails:")
+                .command(invocation.shell.audit(None));
+        return message("WARNING: not everything was checked", vec![news.to_string().into()], 0, audit, invocation);
     };
+    let severity = <&str>::from(first.severity).to_uppercase();
+    let subject =
+        format!("{severity}: {}{}", worst_title(told), for_clusters(worst(told).flat_map(Finding::all_clusters)));
     message(&subject, findings(told).collect(), told.len(), audit, invocation)
 }
 

@@ -32,7 +32,9 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&Surviv
         let why = match surviving_data {
             SurvivingData::Volume(id) => format!("the cluster still has the volume {id} of main"),
             SurvivingData::OtherVolume => "the cluster doesn't count as lost".to_owned(),
-            SurvivingData::PendingSnapshot(id) => format!("EC2 is still writing the newer snapshot {id}"),
+            SurvivingData::PendingSnapshot(id) => {
+                format!("the newer snapshot {id} wasn't completed when the plan began")
+            }
         };
         headline += &format!("\nThe restore has not begun, because {why}.");
     }
