@@ -95,7 +95,7 @@ fn awaited_backup(context: &Context, cluster: &AuditedCluster) -> Option<String>
         .then(|| format!("{name} has no snapshot since {}, perhaps because the DLM policy has changed.", utc(run)))
 }
 
-/// Both are usual for some minutes. If they last, the next snapshot that a check reads leads to a finding.
+/// A note if a member's volume is detached, or is new and not known to have data. Both are usual for some minutes.
 fn doubt_of_member(cluster: &AuditedCluster, member: &Member) -> Option<String> {
     let (name, key) = (&cluster.name, &member.key);
     let matters = key.is_main() || !cluster.health.has_quorum(&key.etcd_cluster);

@@ -42,7 +42,7 @@ impl Verdict {
 pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
     let (verdict, finding) = by_latest_check(context, cluster);
     if has_obstacle {
-        // The check may only repeat that obstacle. A loss of data, or a call that AWS refuses, is another cause.
+        // The check's finding probably repeats the obstacle. It only stays for a loss of data or a refused call.
         let is_refused_call = |finding: &Finding| finding.is_cause_shared && finding.severity == Severity::Critical;
         return (Verdict::No, finding.filter(|finding| finding.is_data_loss || is_refused_call(finding)));
     }

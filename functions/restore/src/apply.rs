@@ -188,11 +188,11 @@ pub async fn resume(
     follow(context, &key, id, None).await
 }
 
-/// Cancels the unfinished restore of a record, and deletes what it has created.
+/// Cancels the unfinished restore of a record. Deletes what it has created, unless it has touched the cluster.
 ///
 /// # Errors
 ///
-/// If it has touched the cluster and has no problem, or if it has ended meanwhile.
+/// If it has touched the cluster, has no problem and isn't idle. Also if it has ended meanwhile.
 pub async fn cancel(
     context: Context<'_>,
     mut record: Record<Restore>,

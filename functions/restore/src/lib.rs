@@ -235,9 +235,9 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     response
 }
 
-/// The command only has the default settings. With other target tags, DLM would go on with a replaced volume, take
-/// snapshots of a drill's volumes, and miss the new volume of a lost member.
+/// Without a stack, takes the target tags from the DLM policy, because the command only knows the defaults.
 ///
+/// With wrong ones, DLM would take snapshots of replaced volumes and of a drill's, and miss a lost member's new one.
 /// If DLM can't be read, the plan has a warning. That must not stop a restore.
 async fn with_target_tags_of_policy(aws: &Aws, settings: &Settings, action: Action) -> Settings {
     let mut settings = settings.clone();

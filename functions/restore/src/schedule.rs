@@ -162,7 +162,8 @@ fn lacks_evidence(check: &Check, volumes: &[Volume], created_at: Option<Timestam
 
 /// Whether a check has found a problem that somebody may have solved since.
 ///
-/// The audit sees some causes itself, such as a wrong state store. If the refusal outlasted its cause, it would be news.
+/// The audit sees some causes itself, such as a wrong state store, and reports them in place of the refused check.
+/// Once the cause is gone, a stale refusal would send a new alert.
 fn may_be_solved(check: &Check, now: Timestamp) -> bool {
     let is_old = now >= check.began_at + REPEATED_AFTER;
     match &check.outcome {

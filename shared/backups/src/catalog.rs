@@ -85,7 +85,8 @@ impl<'a> Catalog<'a> {
         let mut snapshots = snapshots?;
         let etcd = Cluster::find(cluster, &volumes, &snapshots);
         let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
-        // The record only adds the restores that had no old volumes, so a choice doesn't depend on it.
+        // Rollback snapshots show each restore that had old volumes, and the record adds the others. So a backup can
+        // still be chosen if the record can't be read.
         let mut restores = times_of_restores(&snapshots);
         restores.extend(recorded.unwrap_or_default());
         let mut backups = Backups { known, volumes_restored_at: etcd.restored_at(), restores, ..Backups::default() };
@@ -320,7 +321,7 @@ impl<'a> Catalog<'a> {
         let mut bytes = 0;
         for (id, verification) in ids.filter_map(|id| known.get_key_value(id)) {
             bytes += serde_json::json!([id, verification]).to_string().len();
-            // What can't be read now may be readable later. If it was good before, it must not be chosen again.
+            // `Unreadable` isn't stored, because that may change. An earlier `Good` is then forgotten, too.
             if bytes <= REMEMBERED_BYTES_MAX && !matches!(verification, Verification::Unreadable(_)) {
                 kept.insert(id, verification);
             }

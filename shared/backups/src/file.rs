@@ -155,7 +155,7 @@ impl<W: Write> Hasher<W> {
         Self { target, sectors: Context::new(&SHA256), rest: Vec::new() }
     }
 
-    /// Writes the first bytes of a file through a new one.
+    /// Copies the first `bytes` of a file to `target`, and returns the hasher that has seen them.
     fn copy(mut file: &File, bytes: u64, target: W) -> io::Result<Self> {
         let mut hasher = Self::new(target);
         file.rewind()?;

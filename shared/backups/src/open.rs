@@ -58,7 +58,7 @@ pub(crate) async fn kops_backup(aws: &Aws, store: &BackupStore, backup: Backup) 
     Ok(opened.await?)
 }
 
-/// Opens a person's file. Copying changes the time of a file, so that only counts if the data has none.
+/// Opens a person's file. Its modification time is only used if the data has no timestamp, because copying changes it.
 pub(crate) fn local_file(path: &str) -> Result<OpenBackup, ReadError> {
     let now = Timestamp::now();
     let backup =

@@ -132,7 +132,8 @@ pub enum Verification {
 
 /// What is in a good backup.
 ///
-/// Each field must be in the stored form, also an `Option`. A backup that an earlier version has read is then read again.
+/// Deserialization fails if a field without a default is missing, even an `Option`. So after a new field is added,
+/// each backup is read again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupMetadata {
     /// The newest time that the API server has written into the data. If there is none, it is the time of the backup.

@@ -52,7 +52,7 @@ pub enum ErrorKind {
     PlanOutdated,
     /// The plan doesn't fit into a record.
     PlanTooLarge,
-    /// The restore has touched the cluster, so it can't be cancelled. Or it is in the way of one from a file.
+    /// It is too late to cancel a restore. Or an unfinished restore blocks `prune`, or a restore from a file.
     RestoreInProgress,
     /// There is no record of that restore.
     RestoreNotFound,

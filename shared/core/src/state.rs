@@ -17,7 +17,7 @@ pub enum ClusterState {
     /// Most members have an attached volume with data. EC2 doesn't show whether etcd runs on them.
     InUse {
         volumes: BTreeSet<VolumeId>,
-        /// The time of kops's newest backup. kops only makes one while etcd is healthy.
+        /// The time of kops's newest backup. kops only makes one while etcd answers with its members.
         backed_up_at: Option<Timestamp>,
     },
     /// Volumes are left, but at least half of the members lack one that etcd can run on.

@@ -10,7 +10,9 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 
-/// An outage of DLM is only a doubt. A denial lasts, and hides all findings about the policy.
+/// Reports that access to DLM is denied, because that lasts, and hides all findings about the policy.
+///
+/// Other failures of DLM are only listed as not checked.
 pub fn policy_unreadable(context: &Context) -> Option<Finding> {
     let error = context.account.dlm_failure.as_ref().filter(|error| error.is_denied())?;
     let message = format!("The DLM policy can't be read, so its state and its retention aren't checked:\n{error}");

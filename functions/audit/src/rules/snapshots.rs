@@ -181,7 +181,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// The latest snapshot of a volume, and the tags that it should have.
+/// The latest snapshot that our schedules took of a volume, and the tags that it lacks. `None` if it lacks none.
 fn missing_tags<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
     let policy = context.account.adopted_policy()?;
     // First the volume's tags must be corrected, because DLM copies them.

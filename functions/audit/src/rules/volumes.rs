@@ -49,7 +49,9 @@ pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
     findings.collect()
 }
 
-/// A control-plane node has a volume of no member, and etcd has no quorum without it. So it is either down or untagged.
+/// A control-plane node has a volume whose tags name no member, and the members' volumes are no quorum.
+///
+/// Either etcd is down, or it runs on this volume, which has lost its tags.
 pub fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let ClusterState::Unknown(Uncertainty::Untagged(id)) = cluster.health.state() else {
         return None;

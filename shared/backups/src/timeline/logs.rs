@@ -61,7 +61,7 @@ impl Logs {
         Ok(Err(failure))
     }
 
-    /// Whether a replay is worth a try. This caches where each log begins, while each try would read the snapshot.
+    /// Whether this log may reach back to `base`. Its first index is cached, so this is cheaper than a replay.
     async fn may_reach(
         &mut self,
         catalog: &mut Catalog<'_>,

@@ -34,7 +34,8 @@ pub struct Backups {
     pub volumes_restored_at: Option<Timestamp>,
     /// The times of other restores that have left a trace. At each of them, etcd went on with other data.
     pub restores: Vec<Timestamp>,
-    /// A Kubernetes cluster that a check has missed. If it is back, it isn't doubtful, even if its old backups are gone.
+    /// A Kubernetes cluster that a check has found replaced by another one. If it comes back, its new backups aren't
+    /// doubtful, even if its old ones are gone.
     pub missed: Option<BackupMetadata>,
 }
 
@@ -264,7 +265,7 @@ impl Backups {
 
 /// After this many bad backups of its source, a backup isn't read. kops makes 96 a day, and each may take minutes.
 ///
-/// With newer data at hand, a few tries are enough. Otherwise days of bad backups must not hide the last good one.
+/// The limit is low if a candidate has newer data. If none has, it is high, to get past days of bad backups.
 /// Tests: `the_good_backup_with_the_newest_data_is_chosen`,
 /// `test_many_backups_of_blank_volumes_only_make_a_plan_take_longer`.
 fn failures_max(backup: &Backup, candidates: &[Candidate]) -> usize {

@@ -107,7 +107,7 @@ pub struct Doubtful {
 pub enum NoReplay {
     /// There is no snapshot after that time, but the volumes still have the log.
     OnlyOnVolumes,
-    /// There is no snapshot after that time, and no volume.
+    /// There is no snapshot after that time. The volumes are gone, or their log doesn't reach back that far.
     NoSnapshot,
     /// EC2 is still writing this snapshot.
     Pending(BackupId),

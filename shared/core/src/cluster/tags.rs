@@ -45,7 +45,7 @@ pub const UNUSED: &str = "etcd-backup/unused";
 ///
 /// It is also one of the [`tags_to_read`].
 pub const WRITTEN_FOR: &str = "etcd-backup/cluster";
-/// On a volume that a restore replaced: the id of the new volume.
+/// On a volume that a restore replaced: the id of the new volume, or of the restore if the member got none.
 pub const REPLACED_BY: &str = "etcd-backup/replaced-by";
 /// On volumes whose cluster isn't audited, with the value `off`. People add it.
 pub const OFF: &str = "etcd-backup";
@@ -149,7 +149,8 @@ pub fn cluster_of(tags: &Tags) -> Option<ClusterName> {
     name.is_valid().then_some(name)
 }
 
-/// The member that a volume belongs to. If its tags contradict each other, its `Name` decides.
+/// The member that a volume belongs to. A `Name` in kops's format decides, unless the cluster tags only name other
+/// clusters. Otherwise the etcd tag decides.
 pub fn owner(tags: &Tags) -> Option<(ClusterName, MemberKey)> {
     by_name(tags).or_else(|| {
         if let Some(Ok(membership)) = Membership::of(tags) {
@@ -175,7 +176,8 @@ fn by_name(tags: &Tags) -> Option<(ClusterName, MemberKey)> {
 
 /// Whether a control-plane node of the cluster would attach a volume with these tags for the etcd cluster.
 ///
-/// The first line is etcd-manager's filter, the second is protokube's.
+/// It needs the etcd tag. It must also match etcd-manager's filter (`owned` and a role) or protokube's ([`CLUSTER`]
+/// and [`ROLE_MASTER`]).
 pub fn is_findable(cluster: &ClusterName, etcd_cluster: &EtcdClusterName, tags: &Tags) -> bool {
     let has = |key: &str, value: &str| tags.get(key).is_some_and(|found| found == value);
     tags.contains_key(&format!("{ETCD}{etcd_cluster}"))

@@ -69,7 +69,7 @@ pub enum SurvivingData {
     Volume(VolumeId),
     /// Another volume, which [`Plan::state`] describes.
     OtherVolume,
-    /// A snapshot that EC2 is still writing.
+    /// A snapshot that is no older than the backup, and couldn't be read: it is pending, or began after the plan did.
     PendingSnapshot(SnapshotId),
 }
 
@@ -78,7 +78,8 @@ pub enum SurvivingData {
 pub struct Replacement {
     /// The availability zone of the new volume, or of the old one if there is no new one.
     pub zone: String,
-    /// The volumes with the member's tags or `Name`. After an unfinished restore there are several, the original first.
+    /// The volumes with the member's tags or `Name`. After an unfinished restore there are several.
+    /// The one that control-plane nodes find comes first.
     pub old: Vec<VolumeId>,
     /// `None` if the member gets no volume.
     pub new: Option<NewVolume>,

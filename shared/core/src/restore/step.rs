@@ -72,7 +72,7 @@ pub enum Step {
     Finish {
         /// The etcd clusters that kops should have backed up by now, but hasn't.
         ///
-        /// If there are none, nobody can tell whether etcd is healthy.
+        /// It is also empty if no backup is expected. Only [`Step::Confirm`] shows that etcd is healthy.
         silent: BTreeSet<EtcdClusterName>,
     },
     /// End, because a later restore has taken the place of this one.

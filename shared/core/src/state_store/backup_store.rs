@@ -104,7 +104,7 @@ impl BackupStore {
         })
     }
 
-    /// The newest backup, unless its name is in the future.
+    /// The newest backup. Those with a future time in their name are skipped.
     pub fn newest_backup(&self, now: Timestamp) -> Option<KopsBackup> {
         self.backups().rfind(|backup| backup.at <= now + CLOCK_SKEW_MAX)
     }
