@@ -7,6 +7,7 @@ import pytest
 from harness.aws import Aws
 from harness.invariants import RestoreRules
 from harness.programs import require
+from harness.stack import Stack
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -42,3 +43,10 @@ def aws(_aws_of_this_process: Aws) -> Iterator[Aws]:
     _aws_of_this_process.reset()
     yield _aws_of_this_process
     _aws_of_this_process.reset()
+
+
+@pytest.fixture
+def stack(aws: Aws) -> Stack:
+    """It was deployed after the daily audit."""
+    aws.advance(hours=1)
+    return Stack(aws)

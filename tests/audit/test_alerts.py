@@ -22,13 +22,6 @@ NEVER_RESTORED = f"WARNING: {NAME} was never restored"
 
 
 @pytest.fixture
-def stack(aws):
-    """It was deployed after the daily audit."""
-    aws.advance(hours=1)
-    return Stack(aws)
-
-
-@pytest.fixture
 def cluster(stack):
     cluster = stack.add_cluster()
     assert stack.run(minutes=30) == []

@@ -8,15 +8,9 @@ import pytest
 from harness.programs import require
 from harness.replica import BUCKET, REGION, Replica
 from harness.shell import run_bash
-from harness.stack import STORE, Stack
+from harness.stack import STORE
 
 NAME = "k8s.mycompany.tld"
-
-
-@pytest.fixture
-def stack(aws):
-    aws.advance(hours=1)
-    return Stack(aws)
 
 
 @pytest.fixture
