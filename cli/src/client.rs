@@ -149,12 +149,21 @@ impl<'a> Client<'a> {
     pub async fn send_about(&self, restore: &RestoreArgs, action: Action) -> Result<Status, Failure> {
         let event = Event { restore_id: restore.id.clone(), ..Event::new(action, &restore.of.cluster) };
         let response = self.send(&event).await;
+        if !response.as_ref().is_err_and(|failure| failure.is(ErrorKind::RestoreNotFound)) {
+            return response;
+        }
         let list = Event::new(Action::List, &restore.of.cluster);
-        if response.as_ref().is_err_and(|failure| failure.is(ErrorKind::RestoreNotFound))
-            && let Err(cause) = self.send::<BackupList<ListedBackup>>(&list).await
+        if let Err(cause) = self.send::<BackupList<ListedBackup>>(&list).await
             && cause.is(ErrorKind::ClusterNotFound)
         {
             return Err(cause);
+        }
+        // Whoever adds --local because the function fails would otherwise believe that nothing is left to cancel.
+        if self.options.local {
+            self.ui.warning(
+                "--local only knows the restores of this computer. If a stack has begun one, that goes on as soon as \
+                 its function works.",
+            );
         }
         response
     }

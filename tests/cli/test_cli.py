@@ -489,6 +489,8 @@ def test_a_function_that_cannot_start_is_named_at_once(aws, cluster):
     assert re.search("etcd-backup-restore can't start.*exec format error\n.*add --local", error["errorMessage"])
     assert [call.operation for call in aws.calls].count("Invoke") == 1
     run(aws, f"restore {NAME} --dry-run --local")
+    for command, status in (("status", 0), ("cancel", 1)):
+        assert "only knows the restores of this computer" in run(aws, f"{command} {NAME} --local", status).stderr
 
     # The stored check has passed, but the stack couldn't restore.
     aws.invoke("converge", {})
