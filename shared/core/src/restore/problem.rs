@@ -195,7 +195,7 @@ impl Problem {
             Self::NothingToLock(snapshots) => advice!("The latest daily run has left no good snapshot:\n{snapshots}"),
             Self::EtcdVersionUnknown => {
                 "It is unknown which version of etcd the control-plane nodes run. Name kops's state store with \
-                 --state, or in the stack's parameter StateStore, and try again."
+                 --state, and try again."
                     .into()
             }
             Self::NewerEtcd { of_file, of_cluster } => advice!(
@@ -208,7 +208,7 @@ impl Problem {
             }
             Self::PlanTooLarge => advice!(
                 "{cluster} has so many etcd volumes, or they have so many long tags, that a restore can't be recorded. \
-                 Remove the tags of volumes that aren't members, or long tags that you don't need."
+                 Remove the long tags that you don't need from the volumes, or from the snapshots of lost ones."
             ),
             Self::ZonesUnknown(members) => advice!(
                 "No autoscaling group launches control-plane nodes, so it is unknown in which availability zones the \
