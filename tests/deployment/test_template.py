@@ -489,6 +489,16 @@ def test_an_alarm_tells_the_topic_of_each_new_critical_finding(aws, release):
     assert [value > alarm["Threshold"] for value in metric(aws, alarm["MetricName"])] == [False, True, False]
 
 
+def test_the_test_alert_of_getting_started_finds_only_the_alarm_for_pagers(release):
+    [block] = blocks("docs/getting-started.md", "7. Send a test alert")
+    options = dict(re.findall(r"--([\w-]+) (\w+)", block))
+    fields = {"Namespace": "namespace", "MetricName": "metric-name", "Statistic": "statistic"}
+    wanted = {field: options[option] for field, option in fields.items() if option in options}
+    resources = json.loads((release / "template.json").read_text())["Resources"]
+    found = [name for name, resource in resources.items() if wanted.items() <= resource["Properties"].items()]
+    assert found == ["FindingsCritical"]
+
+
 def test_alerts_may_go_to_a_topic_with_a_customer_managed_key(cloudformation):
     for name in FUNCTIONS:
         cloudformation.boto("s3").put_object(Bucket="my-code-eu-west-2", Key=f"etcd-backup/{name}.zip", Body=b"")

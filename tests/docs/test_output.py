@@ -83,6 +83,8 @@ def test_readme(aws, tmp_path, monkeypatch):
     [status_event] = re.findall('`({.*"status"})`', page.text)
     assert text in run_bash(aws, re.sub("{.*}", status_event, invoke))
     assert_runs_on(aws, cluster, {})
+    # If the call fails, the file still has the last response.
+    assert "is done" not in run_bash(aws, f"aws() {{ false; }}\n{invoke}\ntrue")
 
 
 def test_getting_started(aws):
