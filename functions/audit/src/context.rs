@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use etcd_backup_core::backup::COMPARED_WITHIN;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::ids::{ClusterName, VolumeId};
+use etcd_backup_core::ids::{ClusterName, MAIN, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use itertools::Itertools;
@@ -64,6 +65,24 @@ impl<'a> Context<'a> {
     /// Whether there is neither a stack nor a DLM policy, as for a new user.
     pub fn is_unprepared(&self) -> bool {
         self.settings.is_local() && self.account.working_policy().is_none()
+    }
+
+    /// Whether a new cluster has the name of one that is long gone, and no check has read a backup of the new one yet.
+    ///
+    /// Its blank volumes would look like a loss. This ends with its first daily snapshots at the latest.
+    /// Test: `test_a_name_that_is_used_again_after_months_causes_no_alert`.
+    pub fn is_name_reused(&self, cluster: &AuditedCluster) -> bool {
+        let Some(created_at) = cluster.etcd.created_blank_at().filter(|at| *at > self.due_run) else {
+            return false;
+        };
+        let last_before = cluster.backups.iter().find(|backup| backup.at < created_at);
+        // With an older control file, etcd-manager starts no new etcd, and waits for a restore.
+        let etcd_created_at = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.created_at);
+        !self.settings.is_local()
+            && self.account.records_failure.is_none()
+            && cluster.records.is_none_or(|records| records.accepted.is_none())
+            && last_before.is_some_and(|last| last.at + COMPARED_WITHIN < created_at)
+            && etcd_created_at.is_none_or(|at| at >= created_at)
     }
 
     /// When a person has accepted a change of a cluster, unless a restore has chosen its data since.

@@ -56,6 +56,9 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
+    if context.is_name_reused(cluster) {
+        return (Verdict::Unknown("no backup of its new etcd has been read yet"), None);
+    }
     if let Some(finding) = may_be_emptied(context, cluster, check) {
         return (Verdict::No, Some(finding));
     }

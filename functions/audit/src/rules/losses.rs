@@ -26,7 +26,8 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
             .then(format!("To never hear of a short-lived cluster, give its volumes the tag {OFF}=off."));
         return vec![all_lost(cluster, message, next_step, Some("deleted")).obstacle_if(true)];
     }
-    if cluster.is_restoring() || matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_))) {
+    let is_untagged = matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_)));
+    if cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
         return Vec::new();
     }
     let next_step = next_step(context, cluster);

@@ -14,7 +14,7 @@ use super::{Backup, BackupMetadata};
 
 /// While no cluster is accepted, a backup is compared with those from this time before it. Without a limit, the first
 /// check would accept a cluster that was replaced months ago.
-const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
+pub const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// How far the search for a loss before a backup has got.
 #[derive(Clone, Debug, PartialEq, Eq)]
