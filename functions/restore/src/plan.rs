@@ -184,7 +184,7 @@ async fn read_source(
             Some(id) => copy::of_rollback(rollback(catalog, id).await?),
             None => copy::newest(event, &catalog.snapshots, &catalog.backups),
         };
-        let warnings = copy::warnings(&copies, &catalog.backups);
+        let warnings = copy::warnings(event, &copies, &catalog.backups);
         return Ok((DataSource::Copies(copies), warnings, None));
     }
     let Choice { opened, warnings } = match &event.file {

@@ -211,13 +211,15 @@ async fn doubts(
     selector: &Selector,
     backup: &Backup,
 ) -> Result<Vec<BackupWarning>, BackupError> {
+    // The history isn't doubtful, but it may be an emptied etcd.
+    let of_history = catalog.backups.is_foreign(backup).then_some(BackupWarning::OtherCluster { is_certain: true });
     if selector.id().is_some() {
         let warning = catalog.backups.is_doubtful(backup).then(|| BackupWarning::Doubtful(Doubtful::new(backup)));
-        return Ok(Vec::from_iter(warning));
+        return Ok(Vec::from_iter(warning.or(of_history)));
     }
     let mut warnings = match find_loss(catalog, backup, selector.at()).await? {
         Some(doubtful) if selector.at().is_none() => return Err(BackupError::Doubtful(doubtful.into())),
-        doubtful => Vec::from_iter(doubtful.map(BackupWarning::Doubtful)),
+        doubtful => Vec::from_iter(doubtful.map(BackupWarning::Doubtful).or(of_history)),
     };
     // Without an accepted cluster, only the older backups would show a loss.
     let unreadable = catalog.backups.since_deletion().filter(|older| {

@@ -38,7 +38,7 @@ pub fn of_rollback(mut snapshots: Vec<Snapshot>) -> Copies {
 }
 
 /// What is known against these snapshots, because somebody has read them before.
-pub fn warnings(copies: &Copies, backups: &Backups) -> Vec<Warning> {
+pub fn warnings(event: &Event, copies: &Copies, backups: &Backups) -> Vec<Warning> {
     let of_main = backups_of_main(copies);
     let unusable = backups.filter(|backup| of_main.contains(backup)).unusable(None);
     let mut warnings = Vec::new();
@@ -47,8 +47,13 @@ pub fn warnings(copies: &Copies, backups: &Backups) -> Vec<Warning> {
     }
     // A copy isn't read, so the last backup that was read before it shows which cluster it has.
     let last_read = |copy: &Backup| backups.good().find(|(one, _)| one.at <= copy.at).map(|(one, _)| one);
+    let since = backups.accepted.as_ref().map(|accepted| accepted.since).filter(|_| !event.wants_newest());
+    let is_history =
+        |copy: &&Backup| Some(copy.at) <= since && last_read(copy).is_some_and(|one| backups.is_foreign(one));
     if let Some(copy) = of_main.iter().find(|copy| last_read(copy).is_some_and(|one| backups.is_doubtful(one))) {
         warnings.push(Warning::Backup(BackupWarning::Doubtful(Doubtful::new(copy))));
+    } else if let Some(copy) = of_main.iter().find(is_history) {
+        warnings.push(Warning::Backup(BackupWarning::OtherCluster { is_certain: backups.is_foreign(copy) }));
     }
     warnings
 }

@@ -41,6 +41,11 @@ impl Backups {
         }
     }
 
+    /// Whether a backup is known to have another Kubernetes cluster than the accepted one, whenever it was taken.
+    pub fn is_foreign(&self, backup: &Backup) -> bool {
+        self.accepted.as_ref().zip(self.metadata(backup)).is_some_and(|(accepted, data)| accepted.is_foreign(data))
+    }
+
     /// The backups without the history: those of other clusters from before the accepted cluster was chosen.
     ///
     /// An unread backup counts like the nearest later good one of its source, or all of the history would be read.

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::selector::Request;
+use super::selector::{Request, Selector};
 use super::{Backup, Fault, Unusable};
 use crate::advice::{Advice, advice};
 use crate::format::{Truncated, list};
@@ -22,7 +22,6 @@ pub enum BackupWarning {
     FromFuture(Truncated<BackupId, 3>),
     OtherEncryptionKeys(Vec<String>),
     EncryptionKeysUnchecked(Vec<String>),
-    // A file
     OtherCluster { is_certain: bool },
     TimeOfFile,
 }
@@ -75,6 +74,12 @@ impl BackupWarning {
                 list(names)
             )
             .topic("kms"),
+            // A file has no selector.
+            Self::OtherCluster { is_certain } if request.selector != Selector::Latest => advice!(
+                "The backup {} of another Kubernetes cluster than the present one: an earlier cluster with this name, \
+                 or an etcd that was emptied. Check that it has the data that you want.",
+                if *is_certain { "is" } else { "may be" }
+            ),
             Self::OtherCluster { is_certain } => advice!(
                 "{} controllers will act on the other cluster's volumes, load balancers and DNS records. Only restore \
                  it if that cluster no longer runs.",
