@@ -163,12 +163,15 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
     {
         return BackupError::SnapshotPending(id.clone());
     }
+    let is_of_deleted =
+        |one: &Backup| is_from_before(one, selector.at()) && Some(one.at) <= catalog.backups.deleted_at();
     BackupError::NoBackup(Box::new(NoBackup {
         is_named: selector.id().is_some(),
         unusable: allowed.unusable(None),
         has_unreadable: allowed.has_unreadable(),
         set_aside: SetAside::find(&catalog.snapshots, selector.at()),
         has_volumes: catalog.has_volumes,
+        has_only_history: allowed.all.is_empty() && catalog.backups.all.iter().any(is_of_deleted),
         lacks_state_store: catalog.state_store.searched.is_empty(),
         state_store_failure: catalog.state_store.failure.clone(),
         state_store_warnings: catalog.state_store.warnings.clone(),

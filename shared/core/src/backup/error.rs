@@ -188,6 +188,9 @@ pub struct NoBackup {
     pub set_aside: SetAside,
     /// Whether volumes of `main` still exist.
     pub has_volumes: bool,
+    /// Whether all backups are from before an accepted deletion. A stored check doesn't keep this.
+    #[serde(skip)]
+    pub has_only_history: bool,
     /// Whether no state store is configured.
     pub lacks_state_store: bool,
     /// Why the backups of kops can't be listed.
@@ -207,7 +210,9 @@ impl NoBackup {
             Selector::Latest => String::new(),
         };
         let is_elsewhere = |warning: &StateStoreWarning| matches!(warning, StateStoreWarning::BackupsElsewhere(name, _) if name.is_main());
-        if self.has_unreadable {
+        if self.has_only_history {
+            format!("{cluster} only has backups from before its deletion. To use one, name it with --backup.")
+        } else if self.has_unreadable {
             format!("Backups of {cluster} can't be read, so no good backup{when} was found.")
         } else if self.lacks_state_store
             || self.state_store_failure.is_some()
@@ -231,7 +236,7 @@ impl NoBackup {
     /// `None` if the reason why a backup can't be read is what a person must solve.
     fn next_step(&self, request: &Request) -> Option<Advice> {
         let command = |name| request.shell.etcd_backup(name, request.cluster);
-        let set_aside = self.set_aside.text(request);
+        let set_aside = self.set_aside.text(request).filter(|_| !self.has_only_history);
         if set_aside.is_some() || self.has_unreadable {
             return set_aside;
         }
@@ -239,7 +244,9 @@ impl NoBackup {
             Selector::Latest if self.has_volumes => {
                 advice!("The etcd volumes still exist. To take a backup of them:").command(command("backup"))
             }
-            Selector::Latest => "Look for snapshots in other Regions and accounts, and in the Recycle Bin.".into(),
+            Selector::Latest if !self.has_only_history => {
+                "Look for snapshots in other Regions and accounts, and in the Recycle Bin.".into()
+            }
             _ => advice!("To see all backups:").command(command("list")),
         })
     }

@@ -81,7 +81,8 @@ impl Backups {
         self.filter(|backup| Some(backup.at) > self.deleted_at())
     }
 
-    pub(super) fn deleted_at(&self) -> Option<Timestamp> {
+    /// The time of the deletion that a person has accepted.
+    pub fn deleted_at(&self) -> Option<Timestamp> {
         self.accepted.as_ref()?.deleted_at()
     }
 
