@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_core::backup::{Backup, Backups, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Source, Verification};
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
-use etcd_backup_core::restore::{Check, Restore, Stage};
+use etcd_backup_core::restore::{Check, Problem, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, StateStore};
 use etcd_backup_records::Remembered;
@@ -187,6 +187,14 @@ impl<'a> AuditedCluster<'a> {
 
     pub fn check(&self) -> Option<&'a Check> {
         self.records?.check.as_ref()
+    }
+
+    /// The doubtful backup for which its check was refused, with the state of the cluster as it is now.
+    pub fn doubt(&self) -> Option<Doubtful> {
+        let Err(Problem::Backup(BackupError::Doubtful(doubt))) = &self.check()?.outcome else {
+            return None;
+        };
+        Some(Doubtful { lacks_data: self.health.lacks_data(), ..Doubtful::clone(doubt) })
     }
 
     /// Its latest drill without options that has passed or failed.

@@ -11,7 +11,7 @@ use itertools::{Itertools, MinMaxResult, chain};
 
 use crate::changes::{End, Incident};
 use crate::context::Context;
-use crate::finding::{Finding, FindingKey};
+use crate::finding::{Finding, FindingKey, Kind};
 use crate::response::{Audit, Paragraph};
 use crate::summary::{COLUMNS, ClusterSummary};
 
@@ -103,7 +103,14 @@ fn paragraphs(texts: impl IntoIterator<Item = String>) -> impl Iterator<Item = P
 fn headline(audit: &Audit) -> String {
     let all = audit.clusters.len();
     let refused = audit.clusters.iter().filter(|cluster| cluster.restorable == Some(false)).count();
-    if refused > 0 {
+    // The backups of an emptied cluster may be fine, and "can't be restored" would read as if they were gone.
+    let emptied = audit.findings.iter().filter(|one| one.kind == Kind::NotRestorable && one.is_data_loss).count();
+    if emptied > 0 {
+        let its = if emptied == 1 { "its" } else { "their" };
+        let others =
+            if refused > emptied { format!(", and {} can't be restored", refused - emptied) } else { String::new() };
+        format!("CRITICAL: {emptied} of {} may have lost {its} data{others}", count(all, "cluster"))
+    } else if refused > 0 {
         format!("CRITICAL: {refused} of {} can't be restored", count(all, "cluster"))
     } else if !audit.findings.is_empty() {
         format!("{}: {}", audit.worst.as_str().to_uppercase(), worst_title(&audit.findings))

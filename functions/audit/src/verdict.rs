@@ -4,7 +4,6 @@
 //! check, whatever its reason was. What the audit sees now can turn a yes into a no, but never a no into a yes.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::MAIN;
@@ -77,18 +76,16 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
 
 /// The check has shown that a restore would fail.
 fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
-    let why = check.failure_text(context.shell).unwrap_or_default();
-    let message =
-        advice!("The check of {} found that {} can't be restored:", utc(check.began_at), cluster.name).then(why);
-    let problem = check.outcome.as_ref().err();
+    let found = advice!("The check of {} found that {}", utc(check.began_at), cluster.name);
     // Only a person knows whether the earlier cluster is needed. Its backups must last until somebody has decided.
-    if let Some(Problem::Backup(BackupError::Doubtful(doubt))) = problem
-        && !doubt.is_rival
-    {
+    if let Some(doubt) = cluster.doubt().filter(|doubt| !doubt.is_rival) {
+        let message = found.and("may have lost its data:").then(doubt.refusal(&check.event.request(context.shell)));
         let message = message.then(locks::long_lock(cluster).map(|line| line.trim_start().to_owned()));
         let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
         return data_loss(context, cluster, message, keep.unwrap_or_default());
     }
+    let message = found.and("can't be restored:").then(check.failure_text(context.shell));
+    let problem = check.outcome.as_ref().err();
     let finding = Finding::critical(Kind::NotRestorable, message, check_again(context, cluster));
     match problem.and_then(Problem::aws_error) {
         Some(error) => finding.with_shared_cause(format!("{} {:?}", error.operation, error.code)),

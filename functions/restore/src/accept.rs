@@ -163,7 +163,7 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     };
     // The backups that were just read may show that etcd has filled its blank volumes.
     let health = catalog.health().await?;
-    if health.needs_restore(&MAIN.into()) || matches!(health.state(), ClusterState::Unknown(_)) {
+    if health.lacks_data() {
         return Err(not_running(health.state(), cluster, shell));
     }
     let (Some(doubtful), Some(data)) = (doubtful, catalog.backups.metadata(&newest)) else {

@@ -4,6 +4,7 @@ mod next_steps;
 mod progress;
 mod summary;
 
+use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::restore::{
     Action, Check, CheckStatus, ChosenBackup, Event, MemberStatus, Plan, Problem, Record, Restore, Stage, Status,
     Warning,
@@ -70,8 +71,12 @@ impl Report<'_> {
     pub fn of_check(self, check: &Check) -> CheckStatus {
         let cluster = &check.event.cluster;
         let problem = check.failure_text(self.shell);
+        let problem_type = check.outcome.as_ref().err().map(Problem::kind);
         let text = match (&problem, check.is_restorable()) {
             (None, _) => format!("{cluster} can be restored."),
+            (Some(problem), _) if problem_type == Some(ErrorKind::BackupDoubtful) => {
+                format!("{cluster} may have lost its data.\n{problem}")
+            }
             (Some(problem), Some(_)) => format!("{cluster} can't be restored.\n{problem}"),
             (Some(problem), None) => format!("The check of {cluster} has failed.\n{problem}"),
         };
@@ -81,7 +86,7 @@ impl Report<'_> {
             checked_at: check.began_at,
             restorable: check.is_restorable(),
             problem,
-            problem_type: check.outcome.as_ref().err().map(Problem::kind),
+            problem_type,
             text,
         }
     }

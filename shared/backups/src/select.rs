@@ -221,7 +221,10 @@ async fn doubts(
         return Ok(Vec::from_iter(warning.or(of_history)));
     }
     let mut warnings = match find_loss(catalog, backup, selector.at()).await? {
-        Some(doubtful) if selector.at().is_none() => return Err(BackupError::Doubtful(doubtful.into())),
+        Some(doubtful) if selector.at().is_none() => {
+            let lacks_data = catalog.health().await.map_or(!catalog.has_volumes, |health| health.lacks_data());
+            return Err(BackupError::Doubtful(Doubtful { lacks_data, ..doubtful }.into()));
+        }
         doubtful => Vec::from_iter(doubtful.map(BackupWarning::Doubtful).or(of_history)),
     };
     // Without an accepted cluster, only the older backups would show a loss.

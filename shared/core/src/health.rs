@@ -155,6 +155,11 @@ impl Health {
         !may_be_filled && !are_quorum(self.members(etcd_cluster), Member::has_data)
     }
 
+    /// Whether most members of `main` lack their data, or may. `accept` refuses such a cluster.
+    pub fn lacks_data(&self) -> bool {
+        self.needs_restore(&MAIN.into()) || matches!(self.state, ClusterState::Unknown(_))
+    }
+
     /// Whether `main` has no quorum, but would have one if control-plane nodes attached its volumes.
     pub fn only_lacks_nodes(&self) -> bool {
         matches!(self.state, ClusterState::NoQuorum(_)) && !self.needs_restore(&MAIN.into())

@@ -1,10 +1,12 @@
 //! Turns what the members of a cluster lack into findings.
 
 use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::backup::Doubtful;
 use etcd_backup_core::cluster::tags::OFF;
 use etcd_backup_core::format::{NO_KOPS, count, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
+use etcd_backup_core::restore::{Action, Event};
 use etcd_backup_core::state::{ClusterState, Uncertainty, VolumeFault};
 use itertools::Itertools;
 
@@ -120,8 +122,12 @@ fn backups(cluster: &AuditedCluster) -> String {
 /// What to do about the missing volumes of a cluster.
 fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     let health = &cluster.health;
-    let plan =
-        advice!("Until that is done, {NO_KOPS}. This shows the plan:").command(context.shell.plan(&cluster.name));
+    let event = Event::new(Action::Plan, &cluster.name);
+    let plan = advice!("Until that is done, {NO_KOPS}.").and(match cluster.doubt() {
+        // A plan that names no backup would be refused.
+        Some(doubt) => Doubtful { lacks_data: true, ..doubt }.refusal(&event.request(context.shell)),
+        None => advice!("This shows the plan:").command(event.command(context.shell)),
+    });
     if health.etcd_clusters().any(|etcd_cluster| health.needs_restore(etcd_cluster)) {
         return advice!("Restore the cluster.").and(plan);
     }

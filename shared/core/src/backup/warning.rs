@@ -107,6 +107,9 @@ pub struct Doubtful {
     pub is_rival: bool,
     /// Whether a restore that the stack doesn't know has brought this data, so that somebody probably wants it.
     pub is_restored: bool,
+    /// See [`Health::lacks_data`](crate::health::Health::lacks_data). It isn't stored, because it may change any time.
+    #[serde(skip)]
+    pub lacks_data: bool,
 }
 
 /// Why etcd's write-ahead log (WAL) doesn't give the state at a time.
@@ -146,23 +149,22 @@ impl NoReplay {
 impl Doubtful {
     /// A doubtful backup about which nothing else was looked up.
     pub fn new(backup: &Backup) -> Self {
-        Self { backup: backup.clone(), earlier: None, is_rival: false, is_restored: false }
+        Self { backup: backup.clone(), earlier: None, is_rival: false, is_restored: false, lacks_data: false }
     }
 
     /// Why a plan is refused, with a command for each cluster that the person may want. The likelier one is first.
     pub fn refusal(&self, request: &Request) -> Advice {
         let Request { cluster, shell, .. } = *request;
         let anyway = advice!("To use the newest backup anyway:").command(request.with_backup(&self.backup.id));
+        let accept = (!self.lacks_data).then(|| shell.offer_accept(cluster));
         if self.is_rival {
             self.text(request).then(anyway)
         } else if self.is_restored {
             let cause = advice!("Somebody has restored {cluster} without the stack, or with --copy.");
-            self.what().and(cause).then(shell.offer_accept(cluster)).then(self.offer_earlier(request))
-        } else if self.earlier.is_some() {
-            self.text(request).then(shell.offer_accept(cluster)).then(anyway)
+            self.what().and(cause).then(accept.unwrap_or(anyway)).then(self.offer_earlier(request))
         } else {
-            let none = "There is no good backup of the earlier cluster.";
-            self.text(request).and(none).then(anyway).then(shell.offer_accept(cluster))
+            let none = self.earlier.is_none().then_some("There is no good backup of the earlier cluster.");
+            self.text(request).and(none).then(accept).then(anyway)
         }
     }
 
