@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, NO_KUBERNETES, Source, Verification};
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
@@ -159,14 +159,17 @@ impl<'a> AuditedCluster<'a> {
     /// Good snapshots would otherwise hide that. Test: `test_a_day_of_damaged_backups_of_kops_is_found`.
     pub fn damaged_by_kops(&self) -> Option<(Backup, &'a str)> {
         let checked_at = self.check()?.began_at;
-        let backups = self.state_store.backup_store(&MAIN.into())?.backups().map(Backup::of_kops);
-        let of_day = backups.filter(|backup| {
+        let store = self.state_store.backup_store(&MAIN.into())?;
+        let is_of_new_etcd = |backup: &Backup| store.created_at.is_some_and(|at| backup.at < at + NEW_WITHIN);
+        let of_day = store.backups().map(Backup::of_kops).filter(|backup| {
             backup.at + SignedDuration::from_hours(24) > checked_at && !backup.is_from_future(checked_at)
         });
         let mut newest = None;
         for backup in of_day {
             match self.verification(&backup.id) {
                 Some(Verification::Good(_)) => return None,
+                // etcd-manager backs up each new etcd before the API server has used it.
+                Some(Verification::Damaged(reason)) if reason == NO_KUBERNETES && is_of_new_etcd(&backup) => {}
                 Some(Verification::Damaged(reason)) => newest = Some((backup, reason.as_str())),
                 _ => {}
             }
