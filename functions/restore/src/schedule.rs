@@ -70,7 +70,7 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
                 .instrument(span)
                 .await;
             is_first_work = false;
-        } else if has_time && is_review_due(remembered, found, now) {
+        } else if has_time && is_review_due(context, cluster, remembered, found, now).await {
             Box::pin(review_check(context, cluster, remembered, found)).map(log_failure).instrument(span).await;
             is_first_work = false;
         }
@@ -174,10 +174,31 @@ fn is_busy(remembered: &Remembered, now: Timestamp) -> bool {
     remembered.restores.latest().is_some_and(Restore::is_running) || remembered.daily_run.is_leased(now)
 }
 
-/// A new tag `etcd-backup=off` is noted at once, because the cluster may be deleted a minute later.
-fn is_review_due(remembered: &Remembered, found: &Found, now: Timestamp) -> bool {
-    let is_due = |run: &DailyRun| now >= run.reviewed_at + REVIEWED_EVERY || found.is_off && !run.is_off;
-    !is_busy(remembered, now) && remembered.daily_run.latest().is_some_and(is_due)
+/// Two things don't wait for the next review. One is a new tag `etcd-backup=off`, because the cluster may be deleted a
+/// minute later. The other is kops's first backup after a restore without the stack, because it may end an incident.
+async fn is_review_due(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    remembered: &Remembered,
+    found: &Found,
+    now: Timestamp,
+) -> bool {
+    let Some(run) = remembered.daily_run.latest().filter(|_| !is_busy(remembered, now)) else {
+        return false;
+    };
+    if now >= run.reviewed_at + REVIEWED_EVERY || found.is_off && !run.is_off {
+        return true;
+    }
+    let restored_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []));
+    let is_awaited = |check: &Check| restored_at.is_some_and(|at| now < at + REPEATED_AFTER && !check.covers(at));
+    if !remembered.check.as_ref().is_some_and(is_awaited) {
+        return false;
+    }
+    let store = state_store::read(context.aws, context.settings, cluster).await;
+    store
+        .backup_store(&MAIN.into())
+        .and_then(|main| main.newest_backup(now))
+        .is_some_and(|last| last.at > run.reviewed_at)
 }
 
 /// Whether a newer backup may settle what a check could not.

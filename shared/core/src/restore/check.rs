@@ -8,6 +8,7 @@ use super::plan::Plan;
 use super::problem::Problem;
 use super::warning::Warning;
 use crate::advice::Advice;
+use crate::backup::BackupError;
 use crate::error::ErrorKind;
 use crate::shell::Shell;
 
@@ -31,11 +32,12 @@ impl Check {
 
     /// Whether the check would have noticed a change of etcd's data at this time.
     ///
-    /// A check that has passed must have read a backup from then or later. A refused one must have begun then or later,
-    /// and have found a backup at all.
+    /// A check that has passed, or has found a doubtful backup, must have read one from then or later. Any other must
+    /// have begun then or later, and have found a backup at all.
     pub fn covers(&self, time: Timestamp) -> bool {
         match &self.outcome {
             Ok(plan) => plan.backup.at >= time,
+            Err(Problem::Backup(BackupError::Doubtful(doubt))) => doubt.backup.at >= time,
             Err(problem) => self.began_at >= time && problem.kind() != ErrorKind::NoBackup,
         }
     }
