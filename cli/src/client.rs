@@ -256,7 +256,8 @@ impl<'a> Client<'a> {
         span.in_scope(|| tracing::info!(action = event["action"].as_str(), "invoking {}", function.name()));
         let outcome = self.invoke_with_least_privilege(function, event).instrument(span).await;
         let has_stack = matches!(outcome, Ok(Outcome::Response(_) | Outcome::Error(_)));
-        if has_stack && self.options.is_state_named && !self.is_local() {
+        // With --local, `accept` wouldn't tell the stack.
+        if has_stack && self.options.is_state_named && !self.is_local() && event["action"] != json!(Action::Accept) {
             self.ui.warning(
                 "--state is ignored, because the stack uses its parameter StateStore. To use --state, add --local.",
             );

@@ -17,6 +17,7 @@ use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
 
 use crate::context::Context;
 use crate::plan;
@@ -56,10 +57,14 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
     if event.shown.as_ref().is_some_and(|shown| *shown != change.fingerprint) {
         return Err(outdated());
     }
-    if event.dry_run {
-        let next_event = Some(Event { dry_run: false, shown: Some(change.fingerprint), ..event.clone() });
-        let text = format!("{}\n\nNothing has been accepted. If this was on purpose:\n{again}", change.summary);
-        return Ok(Acceptance { next_event, ..response(AcceptOutcome::Planned, change.summary, text) });
+    if event.dry_run || event.shown.is_none() {
+        let agree = Event { dry_run: false, shown: Some(change.fingerprint), ..event.clone() };
+        let mut text = format!("{}\n\nNothing has been accepted. If this was on purpose:\n{again}", change.summary);
+        // The command always asks with `dry_run`.
+        if !event.dry_run {
+            text += &format!("\nOr invoke the function with this event:\n{}", json!(agree));
+        }
+        return Ok(Acceptance { next_event: Some(agree), ..response(AcceptOutcome::Planned, change.summary, text) });
     }
 
     context.with_retry(|| context.records.set_accepted(cluster, &change.accepted)).await?;
@@ -225,7 +230,8 @@ async fn describe(
             let plan = Event { backup: Some(backup.id.clone()), ..Event::new(Action::Plan, cluster) };
             // Those who read the alert don't have the profile of the person who has accepted.
             let shell = Shell { profile: None, ..context.shell.clone() };
-            advice!("{} To restore it:", how_long_it_stays(context, catalog, backup).await)
+            let stays = how_long_it_stays(context, catalog, backup).await;
+            advice!("{stays} To restore the last backup of the earlier data, from {}:", utc(backup.at))
                 .command(plan.command(&shell))
         }
         None => "No good backup of the earlier data is left.".into(),
@@ -242,8 +248,10 @@ async fn how_long_it_stays(context: Context<'_>, catalog: &Catalog<'_>, last: &B
     let backups = &catalog.backups;
     let earlier = backups.without_history().filter(|one| one.at <= last.at && !backups.is_doubtful(one));
     let locks = locks::all(context.aws).await.unwrap_or_default();
-    let locked = earlier.good().filter_map(|(one, _)| Some((locks.get(one.id.snapshot()?)?.until, &one.id))).max();
-    let lock = locked.map(|(until, id)| format!(" The snapshot {id} is locked until {}.", utc(until)));
+    let locked = earlier.good().filter_map(|(one, _)| Some((locks.get(one.id.snapshot()?)?.until, one))).max();
+    let lock = locked.map(|(until, Backup { id, at, .. })| {
+        format!(" The snapshot {id} from {} is locked until {}.", utc(*at), utc(until))
+    });
     let has_volume = |one: &Backup| catalog.volumes.iter().any(|it| one.source == Source::Volume(it.id.clone()));
     let until = match earlier.all.iter().find(|one| one.id.snapshot().is_some()) {
         None => "only as long as kops keeps its backups".to_owned(),

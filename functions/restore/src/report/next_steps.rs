@@ -151,9 +151,9 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
         steps.push(advice!("To go back to the state from before this restore:").command(back.command(shell)));
     }
     if shell.is_local && plan.is_other_cluster {
-        let of_stack = Shell { is_local: false, ..shell.clone() };
+        let of_stack = Shell { is_local: false, state: None, ..shell.clone() };
         steps.push(
-            advice!("A stack doesn't know of this restore. Tell it that the cluster has this data on purpose:")
+            advice!("If there is a stack, tell it that the cluster has this data on purpose:")
                 .command(of_stack.etcd_backup("accept", cluster)),
         );
     }

@@ -73,7 +73,7 @@ pub struct Event {
     /// Whether `accept` only shows what it would accept.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
-    /// What an earlier `accept` has shown. If the cluster has changed since, nothing is accepted.
+    /// What an earlier `accept` has shown. Without it, or if the cluster has changed since, nothing is accepted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub shown: Option<String>,
 }
