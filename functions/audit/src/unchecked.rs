@@ -129,9 +129,11 @@ pub fn notes(context: &Context) -> Vec<String> {
     }
     let off = context.off.iter();
     notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));
-    let deleted = context.deleted.keys();
-    notes.extend(deleted.map(|name| {
-        let is_accepted = account.records.get(name).is_some_and(|records| records.deleted_at().is_some());
+    notes.extend(context.deleted.iter().map(|(name, cluster)| {
+        // A later check or backup is of a new cluster with that name, whose deletion nobody has accepted.
+        let is_accepted = cluster.records.is_some_and(|records| records.deleted_at().is_some())
+            && cluster.check().is_none()
+            && cluster.backups.is_empty();
         let when = if is_accepted { "on purpose" } else { "over 4 days ago" };
         advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster").to_string()
     }));
