@@ -7,7 +7,7 @@ use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
 use etcd_backup_aws::sns::{self, Subscribers};
 use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, cluster_of, owner};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, SnapshotSchedule, read_time};
 use etcd_backup_core::error::{AwsError, Error};
@@ -170,8 +170,9 @@ impl Account {
         let policies = policies.unwrap_or_default();
         let of_policies = chain!(&policies.ours, &policies.others).flat_map(|policy| dlm::target_keys(&policy.details));
         let of_settings = settings.target_tags.iter().map(|(key, _)| key.as_str());
-        let volumes =
-            ec2::has_tag_key(chain!(of_settings, of_policies, [etcd.as_str(), REPLACED_BY, RESTORE]).unique());
+        let volumes = ec2::has_tag_key(
+            chain!(of_settings, of_policies, [etcd.as_str(), REPLACED_BY, RESTORE, WRITTEN_FOR]).unique(),
+        );
         // A snapshot may have lost its etcd tag, but nobody can remove the tags of DLM.
         let snapshots = ec2::has_tag_key([&etcd, DLM_POLICY]);
         let (volumes, snapshots, locks, with_control_plane, records) = tokio::join!(

@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
-use etcd_backup_core::restore::{Check, Problem, Restore, Stage};
+use etcd_backup_core::restore::{Check, Problem, Record, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, StateStore};
 use etcd_backup_records::Remembered;
@@ -47,6 +47,8 @@ pub struct AuditedCluster<'a> {
     /// Its backups that may be good, newest first.
     pub backups: Vec<Backup>,
     pub records: Option<&'a Remembered>,
+    /// Its restores, with an idle one as it will end.
+    pub restores: Record<Restore>,
     /// The locks of all snapshots in the account.
     locks: &'a Locks,
 }
@@ -76,6 +78,12 @@ impl<'a> AuditedCluster<'a> {
         let by_kops = state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(now));
         let exists = listed.exists(now) || by_kops.is_some_and(|last| listed.is_recent_trace(last.at, now));
         let is_stopped = listed.desired_nodes == Some(0) && health.only_lacks_nodes();
+        let mut restores = records.map(|records| records.restores.clone()).unwrap_or_default();
+        if restores.is_idle(now)
+            && let Some(idle) = restores.entries.last_mut()
+        {
+            idle.foresee_end(&all_volumes.iter().copied().cloned().collect_vec(), health.state(), now);
+        }
         let (etcd, locks) = (listed.etcd, &account.locks);
         let cluster = Self {
             name,
@@ -88,6 +96,7 @@ impl<'a> AuditedCluster<'a> {
             is_stopped,
             backups: Vec::new(),
             records,
+            restores,
             locks,
         };
         Self { backups: cluster.maybe_good(backups.since_deletion().all, now), ..cluster }
@@ -206,8 +215,8 @@ impl<'a> AuditedCluster<'a> {
     }
 
     /// Its latest restore, unless that was cancelled before it touched the cluster.
-    pub fn last_restore(&self) -> Option<&'a Restore> {
-        self.records?.restores.entries.iter().rfind(|one| one.stage != Stage::Cancelled || one.has_touched_cluster)
+    pub fn last_restore(&self) -> Option<&Restore> {
+        self.restores.entries.iter().rfind(|one| one.stage != Stage::Cancelled || one.has_touched_cluster)
     }
 
     /// When the last restore ended, or began if it is unfinished.

@@ -89,7 +89,13 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
 
 /// Reads the cluster and its newest backups. `None` if it is as it was.
 async fn find_change(context: Context<'_>, cluster: &ClusterName) -> Result<Option<Change>, Problem> {
-    let (restores, accepted) = context.records.restores_and_accepted(cluster).await?;
+    let (mut restores, accepted) = context.records.restores_and_accepted(cluster).await?;
+    if restores.is_idle(Timestamp::now())
+        && let Some(idle) = restores.entries.last_mut()
+    {
+        let (state, inventory) = context.current_state(cluster).await;
+        idle.foresee_end(&inventory.volumes, &state, Timestamp::now());
+    }
     let restore_unfinished = || {
         let status = context.shell.etcd_backup("status", cluster);
         let why = advice!("a restore is unfinished. To see how far it is:").command(status);

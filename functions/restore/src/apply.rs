@@ -21,7 +21,6 @@ use etcd_backup_core::restore::{Action, CancelReason, Outdated, Plan, Problem, R
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 
-pub use self::step::{IdleEnd, idle_end};
 pub use self::worker::{leftovers, work};
 use crate::context::{Context, PLAN_VALID_FOR, unless_asleep};
 use crate::inventory::Inventory;

@@ -29,8 +29,8 @@ use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Acceptance, Action, BackupList, CancelReason, CheckStatus, ClusterList, Event, Leftovers, ListedBackup, Outdated,
-    Problem, Record, Restore, Stage, Status, TakenSnapshot, Warning,
+    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, ListedBackup, Outdated, Problem, Record, Restore,
+    Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
@@ -40,9 +40,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::apply::IdleEnd;
 use crate::context::Context;
-use crate::inventory::Inventory;
 use crate::report::Report;
 
 /// An event within this time after a restore may be a repetition of the one that began it.
@@ -309,7 +307,7 @@ async fn status_in(
     }
     let (state, inventory) = context.current_state(&event.cluster).await;
     if is_idle {
-        foresee_end(&mut restore, &inventory, &state, report.now);
+        restore.foresee_end(&inventory.volumes, &state, report.now);
     }
     let has_skipped_clean_up = restore.cancelled.is_some() && (is_idle || restore.has_touched_cluster);
     if has_skipped_clean_up && !restore.has_leftovers() && !restore.is_in_use(&state) {
@@ -318,21 +316,4 @@ async fn status_in(
     }
     let report = Report { is_replaced: others::have_replaced(&restore, &inventory.volumes), ..report };
     Ok(report.of_restore(record, &restore, Some(&state)))
-}
-
-/// An idle restore will never resume, so it is shown as it will end. This saves nothing.
-fn foresee_end(restore: &mut Restore, inventory: &Inventory, state: &ClusterState, now: Timestamp) {
-    // While etcd starts, only the cluster shows how it ends.
-    if restore.stage == Stage::StartingEtcd && matches!(state, ClusterState::Unknown(Uncertainty::Aws(_))) {
-        return;
-    }
-    match apply::idle_end(restore, inventory, state) {
-        IdleEnd::Done => restore.finish_late(),
-        // It is shown as paused, because somebody must resume it for that step.
-        IdleEnd::DoneAfter(_) => restore.problem = None,
-        IdleEnd::Cancelled => {
-            restore.cancel(CancelReason::Idle, now);
-            restore.end(Leftovers::default(), None, now);
-        }
-    }
 }

@@ -132,7 +132,9 @@ async fn attempt(
         warnings.insert(0, Warning::Discarded(Box::new(last.plan.event.clone())));
     }
     let is_drill = purpose == Purpose::Drill;
-    warnings.extend(restores.unfinished().filter(|_| !is_drill).map(|other| Warning::Unfinished {
+    // An idle restore isn't replaced. It ends before this plan is applied.
+    let replaced = restores.unfinished().filter(|_| !is_drill && !restores.is_idle(Timestamp::now()));
+    warnings.extend(replaced.map(|other| Warning::Unfinished {
         id: other.id().clone(),
         started_by: other.started_by.clone(),
         backup: other.plan.backup.id.clone(),

@@ -6,6 +6,7 @@
 mod check;
 mod daily_run;
 mod event;
+mod idle;
 mod obstacle;
 mod plan;
 mod problem;
@@ -24,6 +25,7 @@ use uuid::Uuid;
 pub use self::check::Check;
 pub use self::daily_run::{DailyRun, LongLock};
 pub use self::event::{Action, Event};
+pub use self::idle::IdleEnd;
 pub use self::obstacle::{Duplicate, Obstacle};
 pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
 pub use self::problem::{Outdated, Problem};

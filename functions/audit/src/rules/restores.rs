@@ -14,10 +14,14 @@ use crate::finding::{Finding, Kind};
 pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, records) in &context.account.records {
-        let Some(restore) = records.restores.unfinished() else {
+        let cluster = context.clusters.get(name);
+        let unfinished = match cluster {
+            Some(cluster) => cluster.restores.unfinished(),
+            None => records.restores.unfinished().filter(|_| !records.restores.is_idle(context.now)),
+        };
+        let Some(restore) = unfinished else {
             continue;
         };
-        let cluster = context.clusters.get(name);
         let is_down = cluster.is_some_and(|one| one.health.state().is_down() || one.health.is_between_volumes());
         // Only a stack has a schedule that resumes it.
         let is_at_work =

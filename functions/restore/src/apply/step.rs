@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::backup::Backup;
-use etcd_backup_core::cluster::tags::{NAME, RESTORE, Tags, UNUSED, WRITTEN_FOR, owner};
+use etcd_backup_core::cluster::tags::{NAME, RESTORE, Tags, UNUSED};
 use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState, has_etcd_tag, is_quorum};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::restore::{Creation, Leftovers, Problem, Restore, Stage, Step, Wait};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::SPEC;
 use jiff::{SignedDuration, Timestamp};
 
@@ -53,29 +52,9 @@ pub fn next(restore: &Restore, inventory: &Inventory, settings: &Settings, now: 
         .or_else(|| hide_old_volumes(restore, inventory))
         .or_else(|| terminate_control_plane(restore, inventory))
         .or_else(|| snapshot_old_volumes(restore, inventory))
-        .or_else(|| start_etcd(restore, inventory))
+        .or_else(|| restore.start_etcd(&inventory.volumes))
         .unwrap_or_else(|| await_etcd(restore, inventory, now));
     Ok(step)
-}
-
-/// How a restore ends that has made no progress for two hours. It starts nothing any more.
-pub enum IdleEnd {
-    /// The cluster has come back on the new volumes meanwhile.
-    Done,
-    /// The same, but this step must still retire the old volumes.
-    DoneAfter(Step),
-    Cancelled,
-}
-
-pub fn idle_end(restore: &Restore, inventory: &Inventory, state: &ClusterState) -> IdleEnd {
-    if restore.stage != Stage::StartingEtcd || !restore.is_in_use(state) {
-        return IdleEnd::Cancelled;
-    }
-    match start_etcd(restore, inventory) {
-        None => IdleEnd::Done,
-        Some(retire @ Step::Retire(_)) => IdleEnd::DoneAfter(retire),
-        Some(_) => IdleEnd::Cancelled,
-    }
 }
 
 /// The next step of a cancelled restore. Its inventory has only what has the tag [`UNUSED`] with its own id.
@@ -199,19 +178,6 @@ fn snapshot_old_volumes(restore: &Restore, inventory: &Inventory) -> Option<Step
     }
     let has_data = |old: &Volume| is_usable(old) && !old.tags.contains_key(RESTORE);
     inventory.ids_where(unsaved, has_data).map(Step::Snapshot)
-}
-
-/// The next step until control-plane nodes and kops only find the new volumes.
-fn start_etcd(restore: &Restore, inventory: &Inventory) -> Option<Step> {
-    let is_hidden = |new: &Volume| !restore.plan.control_plane_finds(new) || new.tags.contains_key(RESTORE);
-    if let Some(hidden) = inventory.ids_where(restore.new_volumes(), is_hidden) {
-        return Some(Step::Tag(hidden));
-    }
-    // Only a `Name` in kops's format counts. Otherwise a tool that names every volume would keep this from ending.
-    let is_found = |old: &Volume| {
-        owner(&old.tags).is_some() || [RESTORE, WRITTEN_FOR].iter().any(|key| old.tags.contains_key(*key))
-    };
-    inventory.ids_where(restore.old_volumes(), is_found).map(Step::Retire)
 }
 
 /// The next step until etcd is healthy. etcd-manager backs up each etcd cluster within a minute after it has started.

@@ -13,7 +13,9 @@ use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::tags::UNUSED;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Action, CancelReason, Leftovers, Problem, Record, Restore, Stage, Status, Step};
+use etcd_backup_core::restore::{
+    Action, CancelReason, IdleEnd, Leftovers, Problem, Record, Restore, Stage, Status, Step,
+};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use jiff::{SignedDuration, Timestamp};
@@ -21,7 +23,6 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::{act, step, write};
-use crate::apply::IdleEnd;
 use crate::context::Context;
 use crate::inventory::Inventory;
 use crate::obstacles;
@@ -125,7 +126,7 @@ impl Worker<'_> {
         let aws = &self.context.aws.clone().with_changes_until(Timestamp::now() + READ_VALID_FOR);
         let context = Context { aws, ..self.context };
         let (state, inventory) = context.current_state(self.restore.plan.cluster()).await;
-        match step::idle_end(&self.restore, &inventory, &state) {
+        match self.restore.idle_end(&inventory.volumes, &state) {
             IdleEnd::Done => Ok(true),
             IdleEnd::DoneAfter(step) => {
                 act::take(context, step, &mut self.restore, &inventory, None).await.map(|()| true)
