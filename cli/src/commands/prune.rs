@@ -239,11 +239,7 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
             ErrorKind::RestoreInProgress,
             advice!("a restore is unfinished. To see how far it is:").command(shell.etcd_backup("status", cluster)),
         ),
-        (Refusal::VolumeWaits(volume), _) => (
-            ErrorKind::RestoreInProgress,
-            advice!("a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran:")
-                .command(shell.etcd_backup("status", cluster)),
-        ),
+        (Refusal::VolumeWaits(volume), _) => (ErrorKind::RestoreInProgress, shell.volume_waits(cluster, &volume)),
         (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".into()),
         (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,

@@ -117,7 +117,10 @@ async fn find_change(context: Context<'_>, cluster: &ClusterName) -> Result<Opti
     catalog.backups.accepted = accepted.clone();
     let health = catalog.health().await?;
     // Only the tags show a restore with `--local` or `--file`.
-    if health.is_between_volumes() || catalog.volumes.iter().any(|volume| volume.tags.contains_key(RESTORE_MEMBER)) {
+    if let Some(waiting) = catalog.volumes.iter().find(|volume| volume.tags.contains_key(RESTORE_MEMBER)) {
+        return Err(refusal(ErrorKind::RestoreInProgress, cluster, context.shell.volume_waits(cluster, &waiting.id)));
+    }
+    if health.is_between_volumes() {
         return restore_unfinished();
     }
     match health.state() {

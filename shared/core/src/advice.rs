@@ -6,7 +6,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{Truncated, sanitize};
-use crate::ids::ClusterName;
+use crate::ids::{ClusterName, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 
 /// An error, a warning or a next step. It keeps its parts until it is displayed, so no code has to search its text.
@@ -145,6 +145,15 @@ impl Shell {
     pub fn offer_accept(&self, cluster: &ClusterName) -> Advice {
         advice!("If this was on purpose, accept it (see etcd-backup explain on-purpose):")
             .command(self.etcd_backup("accept", cluster))
+    }
+
+    /// Why a volume that a restore has left stops a command, after "because". Only that restore's record knows more.
+    pub fn volume_waits(&self, cluster: &ClusterName, volume: &VolumeId) -> Advice {
+        advice!(
+            "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran, and add \
+             --local if it had --local or --file:"
+        )
+        .command(self.etcd_backup("status", cluster))
     }
 
     /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
