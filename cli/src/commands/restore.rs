@@ -8,6 +8,7 @@ use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::restore::{Action, Event, Problem, Stage, Status, Warning};
 use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;
+use serde_json::json;
 use tokio::time::timeout;
 
 use crate::args::{ClusterArgs, absolute_path, restore_id, time};
@@ -136,9 +137,25 @@ async fn meet_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_
         return Ok(());
     }
     match watch::repeat_if_lost(&event, client).await {
-        Err(failure) if failure.is(ErrorKind::RestoreNotFound) => Ok(()),
-        latest => refuse_if_at_work(&latest?, &client.shell()),
+        Err(failure) if failure.is(ErrorKind::RestoreNotFound) => {}
+        latest => refuse_if_at_work(&latest?, &client.shell())?,
     }
+    refuse_if_elsewhere(plan, client).await
+}
+
+/// Like [`refuse_if_at_work`], for a restore of which neither this computer nor the stack has a record.
+async fn refuse_if_elsewhere(plan: &Status, client: &Client<'_>) -> Result<(), Failure> {
+    for id in &plan.other_restores {
+        let status = json!(Event::with_id(Action::Status, &plan.cluster, id));
+        if !matches!(timeout(ANSWERED_WITHIN, client.status_in_stack(&status)).await, Ok(Ok(Some(_)))) {
+            let message = advice!(
+                "--yes doesn't replace the restore {id}, which may still be at work on another computer. Ask who has \
+                 begun it. To replace it anyway, leave out --yes, and answer the question."
+            );
+            return Err(Failure::new(ErrorKind::RestoreInProgress, message));
+        }
+    }
+    Ok(())
 }
 
 /// `--yes` agrees to a plan that nobody has read, so it must not end the restore of a colleague.

@@ -23,7 +23,7 @@ mod schedule;
 mod tags;
 
 use etcd_backup_aws::function::{Invocation, NONDESTRUCTIVE, is_from_aws};
-use etcd_backup_aws::{Aws, dlm};
+use etcd_backup_aws::{Aws, control_plane, dlm};
 use etcd_backup_core::backup::Accepted;
 use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
@@ -194,7 +194,12 @@ async fn check(context: Context<'_>, event: &Event) -> Result<CheckStatus, Probl
 
 async fn only_plan(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     let (plan, _) = plan::make_and_keep(context, event).await?;
-    Ok(context.report(Action::Plan).of_plan(&plan, &plan.state, None))
+    let mut status = context.report(Action::Plan).of_plan(&plan, &plan.state, None);
+    if plan.warnings.iter().any(|warning| matches!(warning, Warning::TakesOver(_))) {
+        let volumes = context.with_retry(|| control_plane::volumes(context.aws, &event.cluster)).await?;
+        status.other_restores = others::at_work(&volumes, &context.records.restores(&event.cluster).await?);
+    }
+    Ok(status)
 }
 
 /// Handles an event without an action. It only restores a cluster that has nothing to lose.
@@ -286,7 +291,8 @@ async fn show(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
             ClusterState::Unknown(Uncertainty::Aws(_)) | ClusterState::Deleted(_) => None,
             _ => apply::check_volumes(plan, &inventory).err(),
         });
-        Ok(context.report(Action::Status).of_plan(plan, &state, outdated.as_ref()))
+        let status = context.report(Action::Status).of_plan(plan, &state, outdated.as_ref());
+        Ok(Status { other_restores: others::at_work(&inventory.volumes, &restores), ..status })
     } else {
         status_in(context, event, &records.drills(cluster).await?, id).await
     }

@@ -7,12 +7,13 @@ use etcd_backup_aws::sns::{self, Alert};
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::format::{short_list, utc};
-use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Problem, Restore};
+use etcd_backup_core::ids::{ClusterName, RestoreId};
+use etcd_backup_core::restore::{IDLE_MAX, Problem, Record, Restore};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::context::Context;
+use crate::tags::Origin;
 
 /// Without this limit, a new stack would announce the restores of past years.
 const NEWS_FOR: SignedDuration = SignedDuration::from_hours(24);
@@ -27,6 +28,13 @@ pub fn have_replaced(restore: &Restore, volumes: &[Volume]) -> bool {
         && !restore.is_drill
         && !own.iter().any(|own| has_etcd_tag(&own.tags))
         && (own.iter().any(|own| own.is_retired(restore.plan.cluster())) || others.iter().any(is_successor))
+}
+
+/// The unfinished restores that the record lacks, unless their volumes are so old that they must have ended as idle.
+pub fn at_work(volumes: &[Volume], record: &Record<Restore>) -> Vec<RestoreId> {
+    let recent = volumes.iter().filter(|volume| Timestamp::now() < volume.created + IDLE_MAX);
+    let ids = recent.filter_map(|volume| Some(Origin::of(&volume.tags)?.restore));
+    ids.filter(|id| record.find(id).is_none()).unique().collect()
 }
 
 /// Tells the topic once of a restore that isn't in the records. `volumes` are those that have the etcd tag of `main`.

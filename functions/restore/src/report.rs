@@ -158,6 +158,7 @@ impl Report<'_> {
             backup: ChosenBackup::new(&plan.backup, plan.metadata()),
             members: members.collect(),
             control_plane_nodes: plan.control_plane_nodes.iter().cloned().collect(),
+            other_restores: Vec::new(),
             summary: String::new(),
             warnings: warnings.collect(),
             unchecked: plan.unchecked.iter().map(ToString::to_string).collect(),

@@ -53,6 +53,9 @@ pub struct Status {
     pub members: Vec<MemberStatus>,
     /// The control-plane nodes that are replaced.
     pub control_plane_nodes: Vec<InstanceId>,
+    /// For a plan: the restores without a record here that may still be at work. Only their new volumes show them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_restores: Vec<RestoreId>,
     /// The beginning of `text`: everything except the warnings, the problem and the next steps.
     pub summary: String,
     /// What people should know.
