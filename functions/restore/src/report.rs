@@ -35,7 +35,7 @@ impl Report<'_> {
     /// The response about a plan. `problem` says why it can't be applied any more.
     pub fn of_plan(self, plan: &Plan, state: &ClusterState, problem: Option<&Problem>) -> Status {
         let surviving_data = if self.action == Action::Restore { plan.surviving_data.as_ref() } else { None };
-        let mut status = self.status(plan, Some(state), problem, &[]);
+        let mut status = self.status(plan, Some(state), problem, &plan.warnings);
         status.summary = summary::of_plan(plan, state, surviving_data, self);
         status.unchecked.extend(self.shell.offer_local(|shell| plan.event.command(shell)).map(String::from));
         for unchecked in &status.unchecked {
@@ -96,6 +96,8 @@ impl Report<'_> {
         let resume = self.is_paused(record, restore).then(|| self.shell.resume(restore.plan.cluster(), restore.id()));
         let has_stopped = !restore.is_running() && restore.stage != Stage::Replaced;
         let problem = if has_stopped { restore.problem.as_ref() } else { None };
+        let of_plan = restore.plan.warnings.iter().filter(|warning| !warning.is_outdated_in(restore.stage));
+        let warnings = of_plan.chain(&restore.warnings).cloned().collect_vec();
         let mut status = Status {
             is_drill: restore.is_drill,
             stage: restore.stage,
@@ -106,8 +108,15 @@ impl Report<'_> {
             control_plane_nodes: restore.control_plane_nodes.iter().flatten().cloned().collect(),
             summary: summary::of_restore(restore, state, resume.as_ref(), self),
             cluster_state_text: state.map(|state| summary::cluster_after(restore, state, self.now)),
-            ..self.status(&restore.plan, state, problem, &restore.warnings)
+            ..self.status(&restore.plan, state, problem, &warnings)
         };
+        // Whoever has only sent the cluster's name has seen no plan.
+        if self.action == Action::Restore && restore.stage == Stage::Done {
+            let replaced = restore.plan.warnings.iter().filter_map(Warning::unfinished_restore);
+            status
+                .warnings
+                .splice(..0, replaced.map(|id| format!("It has taken the place of the restore {id}.").into()));
+        }
         for (member, key) in status.members.iter_mut().zip(restore.plan.members.keys()) {
             member.new_volume_id = restore.new_volume(key).cloned();
         }
@@ -121,7 +130,7 @@ impl Report<'_> {
         with_text(status)
     }
 
-    /// The fields that plans and restores have in common. `warnings` are those beside the plan's.
+    /// The fields that plans and restores have in common.
     fn status(
         self,
         plan: &Plan,
@@ -136,7 +145,7 @@ impl Report<'_> {
             old_volume_id: member.old.first().cloned(),
             new_volume_id: None,
         });
-        let warnings = plan.warnings.iter().chain(warnings).map(|warning| warning.text(&plan.event, self.shell));
+        let warnings = warnings.iter().map(|warning| warning.text(&plan.event, self.shell));
         Status {
             action: self.action,
             cluster: plan.cluster().clone(),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::event::Event;
-use super::step::Leftovers;
+use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, Unusable};
 use crate::cluster::tags::cluster_tag_specification;
@@ -67,6 +67,15 @@ impl Warning {
         match self {
             Self::TakesOver(id) | Self::Unfinished { id, .. } => Some(id),
             _ => None,
+        }
+    }
+
+    /// Whether this warning of a plan is no longer true when its restore has reached this stage.
+    pub fn is_outdated_in(&self, stage: Stage) -> bool {
+        match self {
+            Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
+            Self::Backup(BackupWarning::OtherCluster { .. }) | Self::KeyUnusable(..) => stage == Stage::Done,
+            _ => false,
         }
     }
 
