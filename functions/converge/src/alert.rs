@@ -21,7 +21,7 @@ const DECIDE: &str = "Decide as described above. Until then, this alert comes on
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.
 ///
-/// There is no alert if only missing things were created.
+/// There is no alert if only missing things of IAM were created.
 pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
@@ -48,6 +48,9 @@ pub fn alert(
     let heading = match cause {
         // DLM's event may arrive after the policy was enabled again.
         Some(cause) => format!("DLM reports that it had stopped: {cause}"),
+        None if response.outcome == Outcome::Changed && policy.is_none() => {
+            return Some(policy_was_created(invocation, response));
+        }
         None if response.outcome != Outcome::Changed || response.only_creates() => {
             // The audit reports what waits in the DLM policy, but it doesn't read IAM.
             let is_about_role =
@@ -99,6 +102,20 @@ fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
     Alert {
         subject: invocation.subject("WARNING: etcd backup settings were changed"),
         text,
+        next_steps: vec![Advice::from(next_step).topic("settings")],
+    }
+}
+
+/// Nothing shows whether there was a policy before, so the text must also fit a first deployment.
+fn policy_was_created(invocation: &Invocation, response: &Response) -> Alert {
+    let next_step = "After a first deployment, there is nothing to do. If an earlier policy was deleted, add your own \
+        schedules again, such as a monthly one, and your rules to copy or share snapshots.";
+    Alert {
+        subject: invocation.subject("A DLM policy for etcd snapshots was created"),
+        text: format!(
+            "There was no DLM policy for the etcd volumes, so converge has created one.\n\n{}",
+            response.text
+        ),
         next_steps: vec![Advice::from(next_step).topic("settings")],
     }
 }
