@@ -9,7 +9,7 @@ use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
-use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, SnapshotSchedule, read_time};
+use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, NEXT_RUN_WITHIN, SnapshotSchedule, read_time};
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::ids::ClusterName;
@@ -205,10 +205,16 @@ impl Account {
         Ok(account)
     }
 
-    /// See [`Self::dlm_stop`]. A policy without volumes takes no snapshots, so its stop would otherwise never end.
+    /// See [`Self::dlm_stop`].
+    ///
+    /// A stop only counts while a volume is left of which DLM's next run should have taken a snapshot. Otherwise
+    /// nothing could show that it has ended, and it would page for a new cluster months later.
     fn lasting_stop(&self, now: Timestamp) -> Option<Stop> {
-        let policy = self.policy().filter(|policy| self.volumes.iter().any(|volume| policy.targets(&volume.tags)))?;
+        let policy = self.policy()?;
         let stop = policy.last_stop(now)?;
+        self.volumes
+            .iter()
+            .find(|volume| policy.targets(&volume.tags) && volume.created <= stop.at + NEXT_RUN_WITHIN)?;
         let mut completed = self.snapshots.iter().filter(|one| one.state == SnapshotState::Completed);
         (!completed.any(|one| one.started > stop.at && self.has_taken(one))).then_some(stop)
     }

@@ -5,18 +5,15 @@ use etcd_backup_aws::dlm::{self, ENABLED, ERROR, Policy};
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{self, Alert};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::dlm::{DuplicateTag, NEXT_RUN_WITHIN};
 use etcd_backup_core::format::reported;
 use etcd_backup_core::settings::Settings;
-use jiff::SignedDuration;
 use jiff::tz::TimeZone;
 
 use crate::actual::Actual;
 use crate::decide::Ownership;
 use crate::response::{Outcome, Response};
 
-/// DLM runs at least once a day, and up to an hour late. converge notices a stop within another hour.
-const NEXT_RUN_WITHIN: SignedDuration = SignedDuration::from_hours(26);
 const DECIDE: &str = "Decide as described above. Until then, this alert comes once a day.";
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.

@@ -19,6 +19,8 @@ pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
 
 /// DLM starts the snapshots of a run within this time.
 pub const STARTED_WITHIN: SignedDuration = SignedDuration::from_hours(1);
+/// DLM runs at least once a day, and up to an hour late. converge notices a stop within another hour.
+pub const NEXT_RUN_WITHIN: SignedDuration = SignedDuration::from_hours(26);
 /// A run is due 90 minutes after its scheduled time. DLM starts within an hour, and the snapshots of a large account
 /// take some time.
 const DUE_AFTER: SignedDuration = SignedDuration::from_mins(90);
