@@ -2,6 +2,7 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::TAKEN_TOGETHER;
+use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use jiff::Timestamp;
@@ -16,11 +17,18 @@ pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
     Some(format!("\nThe snapshot {} of {} is locked until {}.", backup.id, utc(backup.at), utc(lock.until)))
 }
 
-/// How to keep the last snapshot from this time or before. `None` if one of its run has a long lock.
+/// How to keep the last snapshot from this time or before.
+///
+/// `None` if one of its run has a long lock, or if DLM won't delete it: DLM hasn't taken it, or its volume is gone.
 pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timestamp) -> Option<Advice> {
     let mut snapshots = cluster.backups.iter().filter(|one| one.id.snapshot().is_some() && one.at <= until);
     let last = snapshots.clone().next()?;
-    if snapshots.any(|one| one.at + TAKEN_TOGETHER >= last.at && cluster.lock(one).is_some_and(Lock::is_long)) {
+    let snapshot = cluster.etcd.snapshots.values().flatten().find(|one| Some(&one.id) == last.id.snapshot())?;
+    let may_be_deleted =
+        snapshot.tags.contains_key(DLM_POLICY) && cluster.volumes().any(|one| one.id == snapshot.volume_id);
+    if !may_be_deleted
+        || snapshots.any(|one| one.at + TAKEN_TOGETHER >= last.at && cluster.lock(one).is_some_and(Lock::is_long))
+    {
         return None;
     }
     let mode = LockMode::Governance.for_long_lock(cluster.lock(last))?;
