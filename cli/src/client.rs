@@ -303,8 +303,9 @@ impl<'a> Client<'a> {
         }
         let of_function = invoke(function.name()).await;
         self.skips_alias.set(of_function.is_ok());
-        // The alias's error is shown, so that people request the smaller of the two permissions.
-        if is_denied(&of_alias) && is_denied(&of_function) { of_alias } else { of_function }
+        // The alias's error is shown, so that people request the smaller of the two permissions. For work that is done
+        // here anyway, a missing alias must be enough to show that there is no stack, or `prune` would need to restore.
+        if is_denied(&of_function) && (is_denied(&of_alias) || self.is_local()) { of_alias } else { of_function }
     }
 
     /// The ARN of the person's credentials. `None` if STS fails or is slow.
