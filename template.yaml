@@ -76,7 +76,8 @@ Parameters:
     AllowedValues: [governance, compliance, none]
     Description: >-
       Each day, a good snapshot of each cluster is locked for up to 7 days, so that nobody can delete it. After a loss, the last
-      good one is locked for 90 days. With governance, an administrator can end a lock. With compliance, nobody can.
+      good one is locked for 90 days, but not after kops delete cluster. With governance, an administrator can end a lock. With
+      compliance, nobody can.
   RoleName:
     Type: String
     Default: dlm-lifecycle-role
@@ -515,7 +516,7 @@ Resources:
     Type: AWS::Lambda::Alias
     Properties:
       Name: nondestructive
-      Description: Refuses to begin, resume or cancel a restore
+      Description: Refuses to begin, resume or cancel a restore, or to accept a change
       FunctionName: !Ref RestoreFunction
       FunctionVersion: $LATEST
 
@@ -635,7 +636,8 @@ Resources:
                 Action: lambda:InvokeFunction
                 Resource: !Sub arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:etcd-backup-*
 
-  # The latest restores of each cluster, and what is known about its backups. No backup and no rollback depends on it.
+  # Each cluster's latest restores, its accepted Kubernetes cluster, and what is known about its backups. No backup and no
+  # rollback depends on it, but without it, a loss of over 7 days ago goes unseen.
   Restores:
     Type: AWS::DynamoDB::Table
     Metadata:
@@ -760,5 +762,5 @@ Outputs:
     Description: SNS topic for alerts. Subscribe more people or a chat application to it.
     Value: !If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]
   RestoresTable:
-    Description: DynamoDB table with the records of restores.
+    Description: DynamoDB table with the records of restores, and the accepted clusters.
     Value: !Ref Restores

@@ -103,11 +103,9 @@ pub enum Command {
     )]
     Converge(converge::Arguments),
     /// Delete old snapshots and volumes that nothing else deletes
-    #[command(
-        after_help = "DLM never deletes the snapshots of a volume that is gone, and a restore keeps the old volumes. \
+    #[command(after_help = "DLM leaves snapshots of volumes that are gone, and a restore keeps the old volumes. \
         prune shows which of them it would delete, and asks. It always uses your own credentials.\n\n\
-        Example:\n  etcd-backup prune k8s.mycompany.tld --older-than 30d --dry-run"
-    )]
+        Example:\n  etcd-backup prune k8s.mycompany.tld --older-than 30d --dry-run")]
     Prune(prune::Arguments),
     /// Show what is in a backup, or some of its objects
     #[command(after_help = "Example:\n  etcd-backup get k8s.mycompany.tld deployment/web -n shop -o yaml")]

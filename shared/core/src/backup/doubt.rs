@@ -1,7 +1,8 @@
 //! Decides whether a backup is doubtful, and finds the last backup from before the loss.
 //!
 //! After etcd was emptied (<https://github.com/kubernetes/kops/issues/16416>), the newest backup is intact, but has
-//! another, empty Kubernetes cluster. [`Backups::is_doubtful`] is the only function that decides this.
+//! another, empty Kubernetes cluster. [`Backups::is_doubtful`] decides this, and [`Backups::rival`] whether members
+//! disagree while no cluster is accepted.
 
 use std::collections::BTreeMap;
 
