@@ -4,6 +4,7 @@ The shell's commands are links to playground_client.py, which asks this process.
 none of the person's variables, and the command only gets the address of the emulated AWS.
 """
 
+import argparse
 import json
 import os
 import re
@@ -18,12 +19,13 @@ import time
 from contextlib import nullcontext, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import boto3
 
 from harness.history import step
-from harness.lambda_runtime import Process, binary
+from harness.lambda_runtime import FunctionError, Process, binary
+from harness.shell import blocks
 from scene import CLUSTER, EARLIER, ETCD, STORE, Scene, wrapped
 
 WELCOME = f"""\
@@ -34,7 +36,8 @@ and can't reach the real AWS. Begin with `etcd-backup explain`, or with these:
   lose-volumes      deletes all etcd volumes. Then restore the cluster
   delete-namespace  deletes the namespace blog, and says what to do next
   rebuild-cluster   deletes the cluster, and creates it again with its name
-  deploy-stack      deploys the stack. Then run etcd-backup audit
+  deploy-stack      deploys the stack. Then run etcd-backup audit, or
+                    lose-volumes for the README's restore with one event
   add-replica       replicates the state store to another account
   stop-replica      deletes S3's rule for that. Then: pass-time 3h
   forbid-volumes    lets restores fail, until allow-volumes. Then: pass-time 1d
@@ -44,6 +47,8 @@ and can't reach the real AWS. Begin with `etcd-backup explain`, or with these:
 It begins in a temporary folder, which is deleted with your files at the end."""
 # The output of etcd-backup suggests these programs. The real ones must not run here.
 ABSENT = ("aws", "kubectl", "kops", "terraform")
+[RESTORE_BY_EVENT] = [block.strip() for block in blocks("README.md") if "aws lambda invoke" in block]
+FUNCTIONS = {f"etcd-backup-{name}": name for name in ("audit", "converge", "restore", "restore:nondestructive")}
 OF_THE_TERMINAL = ("TERM", "LANG", "LC_ALL", "NO_COLOR")
 REGIONS = boto3.Session().get_available_regions("ec2")
 # How much faster the time passes while a person watches a command.
@@ -65,7 +70,14 @@ class Playground:
 
     def lose_volumes(self) -> str:
         self._aws.kops.lose_volumes()
-        return f"All etcd volumes of {CLUSTER} are gone. To restore it:\netcd-backup restore {CLUSTER}"
+        text = f"All etcd volumes of {CLUSTER} are gone. To restore it:\netcd-backup restore {CLUSTER}"
+        if not self._aws.has_stack:
+            return f"{text}\nTo restore it with one event instead, first run deploy-stack."
+        return f"{text}\n{self._restore_by_event()}"
+
+    def _restore_by_event(self) -> str:
+        one_line = " ".join(RESTORE_BY_EVENT.replace("\\\n", "").split())
+        return f"To restore it with one event, as in the README:\n{one_line}"
 
     def delete_namespace(self) -> str:
         aws, note = self._aws, ""
@@ -106,7 +118,8 @@ class Playground:
     def deploy_stack(self) -> str:
         self._aws.deploy_stack()
         self._aws.pass_time(timedelta(minutes=1))
-        return "The stack is deployed. It has created the DLM policy and made its first check. From now on, etcd-backup invokes its functions."
+        text = "The stack is deployed. It has created the DLM policy and made its first check. From now on, etcd-backup invokes its functions."
+        return text if self._aws.kops.volumes else f"{text}\nThe cluster is lost. {self._restore_by_event()}"
 
     def add_replica(self) -> str:
         if self._aws.replica:
@@ -206,6 +219,47 @@ class CommandInShell(Process):
         return False
 
 
+class InvokeInShell:
+    """`aws lambda invoke`. This process invokes the function itself, so no option can name another account."""
+
+    def __init__(self, aws: Scene, client: Client) -> None:
+        parser = argparse.ArgumentParser("aws lambda invoke", add_help=False)
+        parser.error = refuse_usage
+        parser.add_argument("--function-name", required=True)
+        parser.add_argument("--payload", default="{}", type=json.loads)
+        parser.add_argument("--cli-binary-format", required=True, choices=["raw-in-base64-out"])
+        parser.add_argument("--cli-read-timeout", type=int)
+        parser.add_argument("--region", default=client.variables.get("AWS_REGION"))
+        parser.add_argument("outfile")
+        options = parser.parse_args(client.line[3:])
+        name = FUNCTIONS.get(options.function_name)
+        if not (name and aws.has_stack and options.region == aws.region):
+            hint = f"The stack is in {aws.region}." if aws.has_stack else "To deploy the stack, run deploy-stack."
+            raise ValueError(f"ResourceNotFoundException: Function not found: {options.function_name}\n{hint}")
+        self._client, self._outfile = client, options.outfile
+        self._invocation = aws.invoke_for_caller(name, options.payload)
+
+    def is_running(self) -> bool:
+        """As in Lambda, the function goes on after Ctrl-C."""
+        return not self._invocation.is_done and self._client.poll() is None
+
+    def kill(self) -> None:
+        """Answers as the AWS CLI does, which also succeeds if the function has failed."""
+        if self._invocation.is_done:
+            result = {"StatusCode": 200, "ExecutedVersion": "$LATEST"}
+            try:
+                response = self._invocation.result()
+            except FunctionError as error:
+                response = {"errorType": error.type, "errorMessage": error.message}
+                result["FunctionError"] = "Unhandled"
+            self._client.answer(text=json.dumps(result, indent=4), outfile=self._outfile, response=response)
+        self._client.wait()
+
+
+def refuse_usage(message: str) -> NoReturn:
+    raise ValueError(f"aws lambda invoke: {message}. The playground only knows the options that the README uses.")
+
+
 def open_shell(folder: Path, region: str) -> subprocess.Popen:
     (folder / "bin").mkdir()
     client = folder / "client"
@@ -213,7 +267,7 @@ def open_shell(folder: Path, region: str) -> subprocess.Popen:
         f"#!{os.path.realpath(sys.executable)} -IS\n{Path(__file__).with_name('playground_client.py').read_text()}"
     )
     client.chmod(0o755)
-    for name in ("etcd-backup", *COMMANDS, *ABSENT):
+    for name in ("etcd-backup", *COMMANDS, *ABSENT, *([] if shutil.which("jq") else ["jq"])):
         (folder / "bin" / name).symlink_to(client)
     # The system's start-up files may have changed PATH.
     for name in (".bashrc", ".zshrc"):
@@ -230,7 +284,7 @@ def open_shell(folder: Path, region: str) -> subprocess.Popen:
     return subprocess.Popen([shell], env=variables, cwd=folder / "work")
 
 
-def follow(aws: Scene, commands: list[CommandInShell], listener: socket.socket) -> None:
+def follow(aws: Scene, commands: list[CommandInShell | InvokeInShell], listener: socket.socket) -> None:
     """Lets time pass until one of the commands has ended, or another one begins."""
 
     def has_changed() -> bool:
@@ -245,7 +299,7 @@ def follow(aws: Scene, commands: list[CommandInShell], listener: socket.socket) 
 
 
 def serve(aws: Scene, playground: Playground, listener: socket.socket, shell: subprocess.Popen) -> None:
-    commands: list[CommandInShell] = []
+    commands: list[CommandInShell | InvokeInShell] = []
     while shell.poll() is None:
         if commands:
             follow(aws, commands, listener)
@@ -263,9 +317,12 @@ def serve(aws: Scene, playground: Playground, listener: socket.socket, shell: su
             commands.append(CommandInShell(aws, client))
             continue
         try:
+            if client.line[:3] == ["aws", "lambda", "invoke"]:
+                commands.append(InvokeInShell(aws, client))
+                continue
             if name in ABSENT:
                 raise ValueError(
-                    f"The playground has no {name}. With a real cluster, you would run this. Here, look with: etcd-backup get {CLUSTER} namespaces"
+                    f"The playground has no {name}{', except aws lambda invoke' * (name == 'aws')}. With a real cluster, you would run this. Here, look with: etcd-backup get {CLUSTER} namespaces"
                 )
             if arguments and name not in ("pass-time", "date"):
                 raise ValueError(f"{name} takes no arguments. `welcome` says what it does.")

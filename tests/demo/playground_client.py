@@ -7,14 +7,28 @@ import socket
 import sys
 
 signal.signal(signal.SIGINT, signal.SIG_DFL)
+line = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
+if line[0] == "jq":
+    # This computer has no jq, and the README's restore ends with it.
+    if line[1:-1] != ["-r", ".text // .errorMessage"]:
+        sys.exit("jq isn't installed. Without it, the playground only knows: jq -r '.text // .errorMessage' FILE")
+    with open(line[-1]) as file:
+        response = json.load(file)
+    print(response.get("text", response.get("errorMessage", "null")))
+    sys.exit()
 connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 connection.connect(os.environ["PLAYGROUND"])
-line = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
 connection.send(json.dumps({"pid": os.getpid(), "line": line, "variables": dict(os.environ)}).encode())
 message, clock, _, _ = socket.recv_fds(connection, 1 << 20, 2)
 answer = json.loads(message)
 if "error" in answer:
     sys.exit(answer["error"])
+if "outfile" in answer:
+    try:
+        with open(answer["outfile"], "w") as file:
+            json.dump(answer["response"], file)
+    except OSError as error:
+        sys.exit(str(error))
 if "text" in answer:
     print(answer["text"])
     sys.exit()

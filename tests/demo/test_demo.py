@@ -4,8 +4,13 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
+
+import pytest
 
 from harness.lambda_runtime import ROOT
+from harness.programs import require
+from harness.shell import blocks
 from scene import wrapped
 
 
@@ -57,6 +62,42 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
         re.DOTALL,
     ), printed
     assert not os.path.exists(re.search("The folder (.*) is empty", printed)[1])
+
+
+@pytest.mark.parametrize("has_jq", [True, False])
+def test_the_readmes_event_restores_in_the_playground(tmp_path, has_jq):
+    """With jq, it is pasted from the README. Without, it is the line that the playground shows."""
+    [invoke] = [block.strip() for block in blocks("README.md") if "aws lambda invoke" in block]
+    folders = os.environ["PATH"].split(os.pathsep)
+    if has_jq:
+        require("jq")
+    else:
+        programs = {program.name: program for folder in reversed(folders) for program in Path(folder).glob("*")}
+        for name in programs.keys() - {"jq", "aws"}:
+            (tmp_path / name).symlink_to(programs[name])
+        folders = [str(tmp_path)]
+    typed = f"""
+        export AWS_PROFILE=my-profile AWS_ENDPOINT_URL=http://127.0.0.1:1
+        {invoke}
+        deploy-stack
+        {invoke}
+        shown=$(lose-volumes | grep 'aws lambda invoke')
+        {invoke if has_jq else 'eval "$shown"'}
+        etcd-backup audit | head -1
+        {invoke.replace("mycompany", "mycompnay")}
+        {invoke.replace("--payload", "--endpoint-url https://lambda.eu-west-2.amazonaws.com --payload")}
+        aws ec2 describe-volumes || echo "aws: $?"
+    """
+    printed = " ".join(run("playground.py", typed, PATH=os.pathsep.join(folders)).split())
+    parts = [
+        "Function not found.*deploy-stack",
+        "The restore has not begun",
+        "is done.*etcd was healthy.*OK: 1 cluster",
+        "FunctionError.*Did you mean",
+        "unrecognized arguments: --endpoint-url",
+        "has no aws.*aws: 1",
+    ]
+    assert re.search(".*".join(parts), printed), printed
 
 
 def test_prose_is_wrapped_but_no_command():
