@@ -10,7 +10,8 @@ from harness.aws import SCHEDULED_EVENT
 from harness.command import QUESTION
 from harness.copies import Backups, Data, emptied
 from harness.images import database_in, put_on, replaced_image, sound_image, with_other_uid
-from harness.invariants import invoke_offered
+from harness.invariants import invoke_offered, run_commands
+from harness.lambda_runtime import ROOT
 from harness.restore_helpers import ask, calls_of, plan, protect_node, refusal, resources, stopped_at
 from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack, metric
@@ -35,17 +36,6 @@ def empty_etcd(aws, cluster, image=None):
     aws.boto("s3").put_object(**cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created"), Body="{}")
 
 
-def create(stack, cluster):
-    cluster.create_by_kops(STORE, etcd="3.5.21")
-    assert cluster.validate_by_kops(minutes=20)
-    stack.working.append(cluster)
-
-
-def delete(stack, cluster):
-    stack.working.remove(cluster)
-    cluster.delete_by_kops(STORE)
-
-
 def accept(aws, *options, code=0, name=NAME):
     done = aws.command("accept", name, *options, "-o", "json")
     assert done.returncode == code, done
@@ -55,6 +45,10 @@ def accept(aws, *options, code=0, name=NAME):
 def record(aws):
     key = {"cluster": {"S": f"{NAME}/accepted"}}
     return aws.boto("dynamodb").get_item(TableName="restores", Key=key, ConsistentRead=True).get("Item")
+
+
+def consent(aws, cluster):
+    return ask(aws, cluster, "accept")["next_event"]
 
 
 def refused(aws, **options):
@@ -88,11 +82,13 @@ def test_a_rebuilt_cluster_pages_once_and_is_ok_after_accept(aws):
     stack.run(minutes=15)
     aws.advance(hours=23, minutes=30)
     old = cluster.back_up()["main/a"]
-    delete(stack, cluster)
-    create(stack, cluster)
+    stack.delete(cluster)
+    stack.create(cluster)
     assert stack.run(minutes=45) == [NOT_RESTORABLE]
     alert = aws.messages[-1]["message"]
     assert offered(alert)[:2] == ["restore", "accept"] and "explain on-purpose" in alert and "--yes" not in alert
+    assert stack.text.startswith("CRITICAL: 1 of 1 cluster may have lost its data") and "can't be restored" not in alert
+    assert "lock-snapshot" not in alert, "DLM can't delete the snapshots of a volume that is gone"
 
     before = record(aws), resources(aws)
     shown = accept(aws, "--dry-run")
@@ -111,6 +107,56 @@ def test_a_rebuilt_cluster_pages_once_and_is_ok_after_accept(aws):
     cluster.lose_volumes()
     restored = aws.restore({"cluster": NAME})
     assert (restored["stage"], restored["backup"]["kind"]) == ("done", "kops")
+
+
+def test_after_a_rebuild_a_backup_and_accept_leave_no_finding(aws, stack, cluster):
+    stack.delete(cluster)
+    stack.create(cluster)
+    assert aws.command("backup", NAME).returncode == 0
+    aws.advance(minutes=1)
+    assert accept(aws, "--yes")["outcome"] == "accepted"
+    assert aws.invoke("audit", {"alert": False})["findings"] == []
+
+
+@pytest.mark.parametrize("taken_by", ["DLM", "backup"])
+def test_a_lock_is_only_advised_if_dlm_can_delete_the_snapshot(aws, stack, cluster, taken_by):
+    aws.advance(hours=1)
+    if taken_by == "backup":
+        ask(aws, cluster, "backup")
+        aws.advance(minutes=1)
+    empty_etcd(aws, cluster)
+    cluster.back_up_by_kops(STORE)
+    text = aws.command("audit").stdout
+    assert "may have lost its data" in text and ("lock-snapshot" in text) == (taken_by == "DLM"), text
+
+
+def test_accept_says_which_backup_is_locked_and_which_it_would_restore(aws, stack, cluster):
+    locked = cluster.back_up()["main/a"]
+    assert ask(aws, cluster, "check")["restorable"]
+    aws.boto("ec2").lock_snapshot(SnapshotId=locked, LockMode="governance", LockDuration=7)
+    aws.advance(hours=2)
+    last, at = cluster.back_up_by_kops(STORE), aws.now
+    aws.advance(minutes=1)
+    empty_etcd(aws, cluster)
+    cluster.back_up_by_kops(STORE)
+    text = accept(aws, "--dry-run")["text"]
+    assert re.search(
+        f"{locked} from .* is locked .* To restore the last backup .* from {at:%F %R} UTC:\n.*{last}", text
+    )
+
+
+@pytest.mark.parametrize("lost", [("main/a", "main/b"), ()], ids=["quorum", "all"])
+def test_without_a_backup_of_the_earlier_cluster_only_what_works_is_offered(aws, stack, lost):
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    stack.run(minutes=15)
+    wipe(aws, stack, cluster)
+    stack.create(cluster)
+    assert stack.run(minutes=45) == [NOT_RESTORABLE]
+    assert offered(aws.messages[-1]["message"])[0] == "accept"
+
+    cluster.lose_volumes(*lost)
+    for text in (aws.invoke("audit", {"alert": False})["text"], refusal(plan, aws, cluster).message):
+        assert {*offered(text)} == {"restore"} and invoke_offered(aws, text)["stage"] == "planned"
 
 
 def test_an_emptied_etcd_stays_critical_until_its_data_is_back(aws, stack, cluster, tmp_path):
@@ -148,7 +194,11 @@ def test_after_a_restore_the_snapshots_of_the_emptied_etcd_are_history(aws):
     assert ask(aws, cluster, "check")["restorable"] and reads(aws) <= 3
     assert aws.invoke("audit", {})["findings"] == []
     assert not any(backup["doubtful"] for backup in ask(aws, cluster, "list")["backups"])
-    assert plan(aws, cluster, copy=True)["backup"]["id"] == good != plan(aws, cluster, at=at)["backup"]["id"]
+    copied, emptied = plan(aws, cluster, copy=True), plan(aws, cluster, at=at)
+    assert copied["backup"]["id"] == good != emptied["backup"]["id"] and "another Kubernetes" not in copied["text"]
+    for planned in (emptied, plan(aws, cluster, backup=emptied["backup"]["id"]), plan(aws, cluster, at=at, copy=True)):
+        assert "another Kubernetes cluster than the present one" in planned["text"] and "file" not in planned["text"]
+    assert plan(aws, cluster, backup=good)["warnings"] == []
 
 
 def test_a_restored_etcd_that_is_emptied_in_place_is_a_loss(aws, stack, cluster, tmp_path):
@@ -167,8 +217,26 @@ def test_after_a_restore_of_another_clusters_file_accept_comes_first(aws, stack,
     assert offered(done["next_steps"][-1]) == ["accept"] and "--local" not in done["next_steps"][-1]
     assert not aws.invoke("audit", {"alert": False})["text"].startswith("OK")
     assert stack.run(minutes=30)[-1] == NOT_RESTORABLE and offered(stack.text) == ["accept", "restore"]
+    # A warning would advise --local, with which the stack isn't told.
+    for line in (done["next_steps"][-1].splitlines()[-1].split()[1:], ["accept", NAME, "--state", STORE]):
+        shown = aws.command(*line)
+        assert "Nothing has been accepted" in shown.stdout and "Warning" not in shown.stderr, shown
     accept(aws, "--yes")
     assert stack.run(minutes=45) == [] and stack.text.startswith("OK")
+    assert "another Kubernetes cluster" not in aws.command("status", NAME, "--local", "-o", "json").stdout
+
+
+def test_a_file_that_brings_the_accepted_cluster_back_is_resolved_with_its_first_backup(aws, stack, cluster, tmp_path):
+    assert aws.command("download", NAME, tmp_path / "db", "--state", STORE).returncode == 0
+    empty_etcd(aws, cluster)
+    assert stack.run(minutes=30) == [NOT_RESTORABLE]
+    # The schedule sees the new volumes before etcd has a backup.
+    aws.first_backup_seconds = (150, 4)
+    with aws.schedule():
+        assert aws.command("restore", NAME, "--file", tmp_path / "db", "--state", STORE, "-y").returncode == 0
+        aws.advance(minutes=2)
+    assert aws.invoke("audit", {"alert": "changes"})["findings"] == []
+    assert stack.run(minutes=15) == [RESOLVED]
 
 
 def test_after_a_copy_of_the_emptied_etcd_the_restore_still_comes_first(aws, stack, cluster):
@@ -243,7 +311,7 @@ def test_a_slow_check_does_not_undo_accept(aws, stack, cluster):
     aws.wait(until=lambda: retries.seen > 0)
     with aws.functions[calls_of(aws, "PutItem")[-1].access_key_id].suspended():
         retries.count = 0
-        assert ask(aws, cluster, "accept")["outcome"] == "accepted"
+        assert aws.invoke("restore", consent(aws, cluster))["outcome"] == "accepted"
     assert slow.result()["restorable"] is False
     assert ask(aws, cluster, "check")["restorable"]
 
@@ -251,8 +319,9 @@ def test_a_slow_check_does_not_undo_accept(aws, stack, cluster):
 def test_an_accept_that_a_later_one_overtakes_says_so(aws, stack, cluster, tmp_path):
     empty_etcd(aws, cluster)
     cluster.back_up_by_kops(STORE)
+    agreed = consent(aws, cluster)
     retries = aws.fail("dynamodb", "PutItem", count=2)
-    slow = aws.invoke_in_background("restore", {"cluster": NAME, "action": "accept"})
+    slow = aws.invoke_in_background("restore", agreed)
     aws.wait(until=lambda: retries.seen > 0)
     with aws.functions[calls_of(aws, "PutItem")[-1].access_key_id].suspended():
         retries.count = 0
@@ -261,7 +330,7 @@ def test_an_accept_that_a_later_one_overtakes_says_so(aws, stack, cluster, tmp_p
             aws.clock.move_to(aws.now + timedelta(seconds=5))
         empty_etcd(aws, cluster, with_other_uid(replaced_image("main", "a", "a"), tmp_path, 1))
         cluster.back_up_by_kops(STORE)
-        assert ask(aws, cluster, "accept")["outcome"] == "accepted"
+        assert aws.invoke("restore", consent(aws, cluster))["outcome"] == "accepted"
     assert refusal(slow.result).type == "PlanOutdated"
     assert [message["subject"] for message in aws.messages] == [ACCEPTED]
 
@@ -287,6 +356,16 @@ def test_a_check_that_cannot_read_the_record_accepts_nothing(aws, stack, cluster
 
     aws.before_each_call.append(deny)
     assert [refusal(plan, aws, cluster).type for _ in range(2)] == ["AwsError", "BackupDoubtful"]
+
+
+def test_the_example_event_only_shows_and_has_the_event_that_agrees(aws, stack, cluster):
+    empty_etcd(aws, cluster)
+    cluster.back_up_by_kops(STORE)
+    before = record(aws)
+    shown = aws.invoke("restore", json.loads((ROOT / "events/restore/accept.json").read_text()))
+    assert shown["outcome"] == "planned" and record(aws) == before and not aws.messages
+    assert json.loads(shown["text"].splitlines()[-1]) == shown["next_event"]
+    assert aws.invoke("restore", shown["next_event"])["outcome"] == "accepted"
 
 
 def test_the_alias_only_shows(aws, stack, cluster):
@@ -321,12 +400,20 @@ def test_accept_waits_for_a_restore(aws, stack, cluster):
     stopped_at(aws, cluster, "creating_volumes")
     assert refused(aws)[0] == "RestoreInProgress"
 
+    aws.fail("ec2", "DeleteVolume", count=99, code="UnauthorizedOperation", status=403)
+    assert ask(aws, cluster, "cancel")["stage"] == "cancelled"
+    [left] = [id for id in aws.ec2.volumes if "etcd-backup/unused" in aws.ec2.tags[id]]
+    kind, message = refused(aws)
+    assert kind == "RestoreInProgress" and left in message
+    run_commands(aws, invoke_offered(aws, message)["text"], "aws ec2 delete-volume")
+    assert accept(aws, "--yes")["outcome"] == "unchanged"
+
 
 # Deleted clusters
 
 
 def wipe(aws, stack, cluster):
-    delete(stack, cluster)
+    stack.delete(cluster)
     for id in [*aws.ec2.snapshots]:
         aws.ec2.delete_snapshot(id)
 
@@ -349,12 +436,65 @@ def test_looking_at_a_wiped_cluster_does_not_end_its_incident_but_accept_does(aw
     assert stack.run(hours=1) == [] and stack.text.startswith("OK: 1 cluster")
 
 
+def test_after_an_accepted_deletion_download_names_the_backups_from_before(aws, stack, cluster, tmp_path):
+    last = cluster.back_up()["main/a"]
+    stack.delete(cluster)
+    accept(aws, "--yes")
+    download = ["download", NAME, tmp_path / "db", "--state", STORE]
+    error = json.loads(aws.command(*download, "-o", "json").stdout)
+    assert error["errorType"] == "NoBackup" and "only has backups from before its deletion" in error["errorMessage"]
+    assert last in invoke_offered(aws, error["errorMessage"])["text"]
+    assert aws.command(*download, "--backup", last).returncode == 0
+
+
+def test_only_the_accepted_deletion_was_on_purpose(aws, stack, cluster):
+    cluster.back_up()
+    stack.delete(cluster)
+    accept(aws, "--yes")
+    assert "deleted on purpose" in aws.invoke("audit", {"alert": False})["text"]
+    stack.create(cluster)
+    stack.run(minutes=30)
+    stack.delete(cluster)
+    aws.advance(days=5)
+    assert "deleted over 4 days ago" in aws.invoke("audit", {"alert": False})["text"]
+
+
+@pytest.mark.parametrize(("state_store", "boot_minutes"), [(STORE, 1), (STORE, 40), ("none", 1)])
+def test_a_name_that_is_used_again_after_months_causes_no_alert(aws, stack, cluster, state_store, boot_minutes):
+    aws.settings["STATE_STORE"] = state_store
+    old = cluster.back_up()["main/a"]
+    stack.delete(cluster)
+    aws.advance(days=120)
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert record(aws) is None and old in aws.ec2.snapshots
+
+    aws.empty_etcd_seconds = boot_minutes * 60
+    cluster.create_by_kops(STORE, etcd="3.5.21")
+    aws.invoke("restore", SCHEDULED_EVENT)
+    while not cluster.validate_by_kops(minutes=1):
+        assert stack.run(minutes=15) == [] and not stack.text.startswith("OK")
+    stack.working.append(cluster)
+    assert stack.run(minutes=105) == [] and stack.text.startswith("OK"), stack.text
+    cluster.lose_volumes()
+    restored = aws.restore({"cluster": NAME})
+    assert restored["stage"] == "done" and restored["backup"]["id"] != old
+
+
+def test_blank_volumes_of_a_cluster_that_was_lost_weeks_ago_are_no_new_cluster(aws, stack):
+    cluster = stack.add_cluster()
+    cluster.lose_volumes()
+    aws.advance(days=20)
+    stack.working.clear()
+    cluster.update_by_kops()
+    assert f"CRITICAL: volume missing for {NAME}" in stack.run(minutes=30)
+
+
 def test_a_cluster_that_is_deleted_soon_after_it_was_excluded_is_silent(aws, stack, cluster):
     stack.add_cluster("other.mycompany.tld")
     cluster.back_up()
     aws.boto("ec2").create_tags(Resources=[*cluster.volumes.values()], Tags=OFF)
     aws.invoke("restore", SCHEDULED_EVENT)
-    delete(stack, cluster)
+    stack.delete(cluster)
     assert stack.run(hours=1) == []
 
 
@@ -362,16 +502,16 @@ def test_a_cluster_that_is_deleted_soon_after_it_was_excluded_is_silent(aws, sta
 def test_a_pipeline_that_accepts_each_deletion_causes_no_alert(aws, stack, cluster, state_store):
     aws.settings["STATE_STORE"] = state_store
     stack.add_cluster("other.mycompany.tld")
-    consent = None
+    agreed = None
     for _ in range(2):
         last = cluster.back_up()["main/a"]
-        delete(stack, cluster)
-        assert not consent or refusal(aws.invoke, "restore", consent).type == "PlanOutdated"
-        consent = accept(aws, "--dry-run")["next_event"]
+        stack.delete(cluster)
+        assert not agreed or refusal(aws.invoke, "restore", agreed).type == "PlanOutdated"
+        agreed = accept(aws, "--dry-run")["next_event"]
         assert last in accept(aws, "--yes")["summary"]
         assert stack.run(minutes=30) == []
         aws.advance(hours=22)
-        create(stack, cluster)
+        stack.create(cluster)
         assert stack.run(minutes=90) == []
     assert pages(aws) == 0 and not [one for one in calls_of(aws, "LockSnapshot") if one.parameters["LockDuration"] > 7]
     assert aws.command("audit").stdout.startswith("OK: 2 clusters")
@@ -382,7 +522,7 @@ def test_the_page_prunes_all_deleted_clusters_of_a_pipeline(aws, stack):
     for number in range(2):
         cluster = stack.add_cluster(f"ci-{number}.mycompany.tld")
         aws.advance(hours=2)
-        delete(stack, cluster)
+        stack.delete(cluster)
     aws.advance(days=15)
     run_bash(aws, *blocks("docs/guides/costs.md", "Delete the snapshots of a deleted cluster")[1:])
     assert {aws.ec2.tags[id]["KubernetesCluster"] for id in aws.ec2.snapshots} == {kept.name}
@@ -394,7 +534,7 @@ def test_records_expire_90_days_after_their_cluster_is_gone(aws):
     stack.run(only=("restore",), minutes=45)
     assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
     parked.scale_groups(0)
-    delete(stack, deleted)
+    stack.delete(deleted)
 
     def clusters_after(days):
         aws.advance(days=days)

@@ -571,6 +571,20 @@ def test_dlm_that_keeps_stopping_pages_once_with_its_cause(aws, stack, cluster, 
     assert "policy_missing" not in aws.invoke("audit", {"clusters": [other.name]})["text"]
 
 
+def test_an_old_stop_of_dlm_does_not_page_for_a_new_cluster(aws, stack, cluster):
+    aws.dlm_error = "Denied by a service control policy"
+    assert "CRITICAL: policy missing" in stack.run(hours=2)
+    aws.dlm_error = None
+    stack.delete(cluster)
+    for id in [*aws.ec2.snapshots]:
+        aws.ec2.delete_snapshot(id)
+    aws.advance(days=60)
+    stack.run(minutes=60)
+    stack.add_cluster("new.mycompany.tld")
+    assert "policy_missing" not in aws.invoke("audit", {"alert": False})["text"]
+    assert stack.run(minutes=30) == []
+
+
 # The record
 
 

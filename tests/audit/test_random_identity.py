@@ -1,11 +1,13 @@
 """Mixes losses, rebuilds, deletions, restores and `accept`, two at a time. The test knows which data people last chose.
 
 The audit is never "OK", and the README's event never restores, while the cluster has other data in its newest backup.
-A cluster that has the chosen data is "OK" within a day.
+A cluster that has the chosen data is "OK" within a day. The first command of an alert or a refusal isn't refused.
 """
 
 import json
 import random
+import re
+import shlex
 from contextlib import suppress
 
 import pytest
@@ -23,10 +25,10 @@ NAME = "k8s.mycompany.tld"
 class Scenario:
     def __init__(self, aws, seed, directory):
         self.aws, self.random, self.directory = aws, random.Random(seed), directory
-        stack = Stack(
+        self.stack = Stack(
             aws, RETAIN_COUNT="3", HOURLY_RETAIN_COUNT="0", SNAPSHOT_LOCK=self.random.choice(["none", "governance"])
         )
-        self.cluster = stack.add_cluster(NAME)
+        self.cluster = self.stack.add_cluster(NAME)
         self.numbers = iter(range(1, 1000))
         # The image of each Kubernetes cluster, and the one in each backup that the test has taken.
         self.images, self.backups = {}, {}
@@ -63,6 +65,28 @@ class Scenario:
         done = self.aws.command(*arguments, "--yes", "-o", "json", environment={"KOPS_STATE_STORE": STORE})
         return json.loads(done.stdout)
 
+    def try_first_command(self, text):
+        """A second command may depend on what the first one shows, as after `kubectl get namespaces`."""
+        first = re.search(r"^(etcd-backup (?!explain)|kubectl |aws ).*", text, re.MULTILINE)
+        if first and first[0].startswith("etcd-backup"):
+            line = shlex.split(first[0])[1:]
+            if line[0] in ("restore", "accept", "prune", "converge") and "--dry-run" not in line:
+                line.append("--dry-run")
+            run = self.aws.command(*line, "-o", "json")
+            assert "errorType" not in json.loads(run.stdout), f"{text}\n\n{run}"
+
+    def try_advice(self):
+        """Tries what the stack would send now, and what a refused plan offers."""
+        self.aws.invoke("restore", SCHEDULED_EVENT)
+        try:
+            ask(self.aws, self.cluster, "plan")
+        except FunctionError as error:
+            self.try_first_command(error.message)
+        self.aws.messages.clear()
+        self.aws.invoke("audit", SCHEDULED_EVENT)
+        for message in self.aws.messages:
+            self.try_first_command(message["message"])
+
     # What happens
 
     def empty_etcd(self):
@@ -73,16 +97,17 @@ class Scenario:
         put_on(self.aws, self.cluster, {"main/a": self.images[self.random.choice([*self.images])]})
 
     def delete(self):
-        self.cluster.delete_by_kops(STORE)
+        self.stack.delete(self.cluster)
         self.is_deleted = True
+        self.try_advice()
 
     def create(self):
-        self.cluster.create_by_kops(STORE, etcd="3.5.21")
-        assert self.cluster.validate_by_kops(minutes=20)
+        self.stack.create(self.cluster)
         self.is_deleted = False
         self.aws.advance(minutes=1)
         if self.chosen is None:
-            # The first check takes whatever the new cluster has.
+            # The first check takes whatever the new cluster has. Each cluster that kops creates has another UID.
+            self.empty_etcd()
             self.chosen = self.uid()
             self.back_up()
             self.check()
@@ -91,6 +116,16 @@ class Scenario:
 
     def rebuild(self):
         self.delete()
+        self.create()
+
+    def use_name_again(self):
+        """The records expire, but the old snapshots are left."""
+        self.back_up()
+        if not self.is_deleted:
+            self.delete()
+        self.aws.advance(days=100)
+        self.aws.invoke("restore", SCHEDULED_EVENT)
+        self.chosen = None
         self.create()
 
     def restore_by_stack(self):
@@ -132,18 +167,20 @@ class Scenario:
         self.back_up()
         had = self.uid()
         self.cluster.lose_volumes()
+        self.try_advice()
         try:
             assert self.aws.restore({"cluster": NAME})["stage"] == "done"
             assert had == self.chosen == self.uid()
         except FunctionError as error:
             assert error.type == "BackupDoubtful" and had != self.chosen, error
+            self.try_first_command(error.message)
             self.restore_by_stack()
 
     WHILE_IT_RUNS = (
-        *(empty_etcd, empty_etcd, restore_in_place, delete, rebuild, lose_volumes, accept, accept),
+        *(empty_etcd, empty_etcd, restore_in_place, delete, rebuild, lose_volumes, accept, accept, use_name_again),
         *(restore_by_stack, restore_locally, restore_file, restore_copies, let_backups_expire, wait_for_weeks),
     )
-    WHILE_IT_IS_DELETED = (create, create, accept, wait_for_weeks)
+    WHILE_IT_IS_DELETED = (create, create, accept, wait_for_weeks, use_name_again)
 
     def run(self, rounds):
         for _ in range(rounds):
@@ -160,6 +197,8 @@ class Scenario:
         self.back_up()
         text = self.aws.command("audit").stdout
         assert has_chosen_data or not text.startswith("OK"), text
+        if not has_chosen_data:
+            self.try_advice()
         self.aws.advance(days=1)
         self.back_up()
         self.aws.invoke("restore", SCHEDULED_EVENT)
@@ -170,4 +209,8 @@ class Scenario:
 
 @pytest.mark.parametrize("seed", cases(range(1), range(1, 8)))
 def test_only_the_chosen_data_is_ok(aws, tmp_path, seed):
-    Scenario(aws, seed, tmp_path).run(rounds=4)
+    scenario = Scenario(aws, seed, tmp_path)
+    if seed == 0:
+        scenario.use_name_again()
+        scenario.judge()
+    scenario.run(rounds=4)

@@ -88,10 +88,31 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     assert resources(aws) == before
 
     assert {*invoke_offered(aws, offered)["deleted"]} == left == before.keys() - resources(aws).keys()
-    assert prune(aws, "--yes")["delete"] == [] and not permissions.denied
+    assert prune(aws, "--yes")["delete"] == []
+    # If the alias is missing, the command tries the function itself.
+    assert all("lambda:InvokeFunction" in str(denial) and not has_stack for denial in permissions.denied)
+    assert "Warning" not in start(aws, "--dry-run").result().stderr
     deletions = calls_of(aws, "DeleteSnapshot") + calls_of(aws, "DeleteVolume")
     assert all(call.access_key_id.startswith("AKIAETCDBACK") for call in deletions), "no function deletes"
     assert_runs_on(aws, cluster, volumes_of(restored))
+
+
+def test_its_policy_cannot_begin_cancel_or_accept_anything(aws, cluster):
+    stopped = stopped_at(aws, cluster, "creating_volumes")
+    cluster.lose_volumes()
+    aws.allow("etcd-backup", [POLICY])
+    before = resources(aws)
+    for line in (["restore", "--yes"], ["restore", "--yes", "--local"], ["cancel"]):
+        run = aws.command(*line, NAME)
+        assert run.returncode == 1 and "not authorized" in " ".join(run.stderr.split()), run
+    assert resources(aws) == before and ask(aws, cluster, "status")["problem"] == stopped["problem"]
+
+    ask(aws, cluster, "cancel")
+    cluster.update_by_kops()
+    cluster.delete_by_kops(STORE)
+    run = aws.command("accept", NAME, "--yes")
+    assert run.returncode == 1 and "not authorized" in " ".join(run.stderr.split()), run
+    assert ask(aws, cluster, "accept")["outcome"] == "planned"
 
 
 @pytest.mark.parametrize("gone", ["schedule", "policy"])

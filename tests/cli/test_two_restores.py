@@ -67,7 +67,31 @@ def test_yes_replaces_a_restore_that_has_stopped(aws):
         aws.command("restore", NAME, *EARLIER, "--kms-key", "alias/aws/ebs", "--yes", "-o", "json").stdout
     )
     assert answer["stage"] == "done" and stopped["restore_id"] in answer["warnings"][0]
+    assert "unfinished" not in answer["text"] and status_of(aws, cluster)["warnings"] == []
     assert_runs_on(aws, cluster, volumes_of(answer))
+
+
+@pytest.mark.parametrize("where", [(), ("--local",)])
+def test_yes_does_not_replace_a_restore_on_another_computer_until_that_must_have_ended(aws, cluster, tmp_path, where):
+    aws.terminating_seconds = 200
+    colleague = aws.command_in_background("restore", NAME, "--local", "--yes", environment={"XDG_STATE_HOME": tmp_path})
+    aws.wait(until=lambda: calls_of(aws, "TerminateInstances"))
+    planned = json.loads(aws.command("restore", NAME, *where, "--dry-run", "-o", "json").stdout)
+    [other] = planned["other_restores"]
+    for options in ((), ("--id", planned["restore_id"])):
+        error = json.loads(aws.command("restore", NAME, *options, *where, "--yes", "-o", "json").stdout)
+        assert error["errorType"] == "RestoreInProgress" and other in error["errorMessage"]
+
+    colleague.kill()
+    aws.terminating_seconds = 8
+    aws.advance(hours=2)
+    assert aws.command("restore", NAME, *where, "--yes").returncode == 0
+
+
+def test_yes_replaces_a_restore_that_the_stack_knows_to_have_stopped(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    stopped_at(aws, cluster, "replacing_control_plane")
+    assert aws.command("restore", NAME, "--local", "--yes").returncode == 0
 
 
 def test_a_restore_that_a_local_one_has_replaced_invites_no_third(aws, cluster):

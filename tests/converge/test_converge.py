@@ -289,7 +289,7 @@ def test_a_lost_answer_creates_no_second_policy(aws):
 
 def test_a_scheduled_run_publishes_what_it_changed(aws):
     aws.invoke("converge", SCHEDULE)
-    assert not aws.messages, "there is no alert if everything is created"
+    assert "After a first deployment, there is nothing to do" in aws.messages.pop()["message"]
     only_policy(aws).details["Schedules"][0]["RetainRule"]["Count"] = 1
     aws.invoke("converge", SCHEDULE)
     [message] = aws.messages
@@ -300,7 +300,17 @@ def test_a_scheduled_run_publishes_what_it_changed(aws):
     assert len(aws.messages) == 1
 
 
-def test_there_is_no_alert_in_the_second_region_of_an_account(aws, monkeypatch):
+def test_the_topic_hears_that_a_deleted_policy_was_created_again(aws):
+    aws.invoke("converge", {})
+    aws.policies.clear()
+    for _ in range(2):
+        aws.invoke("converge", SCHEDULE)
+    [message] = aws.messages
+    assert message["subject"].startswith("A DLM policy for etcd snapshots was created")
+    assert only_policy(aws).id in message["message"] and "monthly" in message["message"]
+
+
+def test_there_is_no_warning_in_the_second_region_of_an_account(aws, monkeypatch):
     """The role exists already, and must suit both Regions."""
     aws.invoke("converge", SCHEDULE)
     aws.policies.clear()
@@ -308,7 +318,7 @@ def test_there_is_no_alert_in_the_second_region_of_an_account(aws, monkeypatch):
     answer = aws.invoke("converge", SCHEDULE, settings={"AWS_REGION": aws.region})
     assert changes(answer) == ["create dlm-policy"]
     assert aws.calls[-1].region == "eu-west-1"
-    assert "Publish" not in writes(aws)
+    assert all(message["subject"].startswith("A DLM policy") for message in aws.messages)
 
 
 def test_a_policy_that_keeps_snapshots_by_age_is_repaired(aws):

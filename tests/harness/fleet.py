@@ -266,7 +266,8 @@ class Cluster:
     def _start_empty_etcd(self, store: str, region: str, etcd_cluster: str) -> None:
         """etcd-manager only does this on blank volumes if `etcd-cluster-created` is missing.
 
-        Otherwise it logs "must issue restore-backup command", and waits (`pkg/controller/controller.go`).
+        Otherwise it logs "must issue restore-backup command", and waits (`pkg/controller/controller.go`). It backs up
+        the new etcd at once, before an API server has used it. So that backup has no namespace `kube-system`.
         """
         s3, control = self._aws.boto("s3", region), f"backups/etcd/{etcd_cluster}/control"
         created, spec = [self.file_in(store, f"{control}/etcd-cluster-{name}") for name in ("created", "spec")]
@@ -277,7 +278,8 @@ class Cluster:
                 volume.image = str(replaced_image(etcd_cluster, volumes, member))
             s3.put_object(**created, Body=json.dumps({"timestamp": "1638935701000000000"}))
             name = f"{etcd_cluster}/{self._aws.now:%Y-%m-%dT%H:%M:%SZ}-000001"
-            self._write_backup(store, region, name, database_in(volume.image), etcd_on(volume.image).version)
+            unused = database_in(str(sound_image("events", volumes, member)))
+            self._write_backup(store, region, name, unused, etcd_on(volume.image).version)
 
     def _volumes_of(self, etcd_cluster: str) -> dict[str, Any]:
         """By the names of the members, such as `a`."""

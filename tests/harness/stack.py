@@ -22,6 +22,8 @@ class Stack:
         self.aws = aws
         aws.settings |= {"STATE_STORE": STORE, **settings}
         aws.invoke("converge", SCHEDULED_EVENT)
+        # Nobody has subscribed yet when converge tells the topic of its new policy.
+        aws.messages[:] = [message for message in aws.messages if not message["subject"].startswith("A DLM policy")]
         # kops makes backups of these while most of their volumes are attached.
         self.working: list[Cluster] = []
         self.audits: list[dict[str, Any]] = []
@@ -36,6 +38,18 @@ class Stack:
         )
         self.working.append(cluster)
         return cluster
+
+    def create(self, cluster: Cluster) -> None:
+        """kops creates a deleted cluster again. The schedule of restore runs before and after its etcd has started."""
+        cluster.create_by_kops(STORE, etcd="3.5.21")
+        self.aws.invoke("restore", SCHEDULED_EVENT)
+        assert cluster.validate_by_kops(minutes=20)
+        self.aws.invoke("restore", SCHEDULED_EVENT)
+        self.working.append(cluster)
+
+    def delete(self, cluster: Cluster) -> None:
+        self.working.remove(cluster)
+        cluster.delete_by_kops(STORE)
 
     def run(self, only: tuple[str, ...] = ("converge", "restore", "audit"), **duration: float) -> list[str]:
         """Returns the subjects of the messages that were sent meanwhile, without the Region and the account."""

@@ -6,7 +6,7 @@ import pytest
 
 from harness import large_database
 from harness.images import put_on
-from harness.invariants import assert_runs_on, volumes_of
+from harness.invariants import assert_runs_on, invoke_offered, volumes_of
 from harness.restore_helpers import calls_of, running_members, small_cluster
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -88,6 +88,38 @@ def sleep_after(aws, number):
         assert answer["cluster_state"] == "in_use" and "down" not in answer["summary"], about
     else:
         assert answer["cluster_state"] == "between_volumes" and run.returncode == 1, about
+
+
+@pytest.mark.parametrize(
+    ("before", "stage"),
+    [("CompleteSnapshot", "cancelled"), ("etcd-backup/replaced-by", "starting_etcd"), ("-000001/", "done")],
+)
+def test_all_commands_agree_on_how_an_abandoned_restore_has_ended(aws, before, stage):
+    """It ends before it has a volume, before it retires the old volumes, or before it reads kops's first backup."""
+    cluster = working_cluster(aws)
+
+    def end(call):
+        if before in f"{call.operation} {call.parameters}":
+            running.kill()
+
+    def answer(*arguments):
+        return json.loads(aws.command(*arguments, cluster.name, "--state", STORE, "-o", "json").stdout)
+
+    running = aws.command_in_background("restore", cluster.name, "--state", STORE, "--yes")
+    aws.before_each_call.append(end)
+    running.result()
+    aws.before_each_call.remove(end)
+    aws.advance(hours=3)
+    cluster.back_up_by_kops(STORE)
+
+    assert answer("status")["stage"] == stage
+    is_unfinished = stage == "starting_etcd"
+    assert ("restore_unfinished" in answer("audit")["text"]) == is_unfinished
+    for command in ("accept", "prune"):
+        assert (answer(command).get("errorType") == "RestoreInProgress") == is_unfinished
+    if is_unfinished:
+        assert invoke_offered(aws, answer("status")["text"])["stage"] == "done"
+    assert "unfinished" not in answer("audit")["text"] + answer("restore", "--dry-run")["text"]
 
 
 def test_a_slow_but_steady_transfer_is_not_cancelled(aws, tmp_path):
