@@ -153,7 +153,7 @@ fn locks_will_begin(mode: LockMode) -> String {
     format!(
         "\n\nWhen converge manages the policy, a stack will begin to lock snapshots in the mode {mode}: one of each \
          cluster every day for up to {DAILY_LOCK_DAYS} days, and the last good one after a loss for {LONG_LOCK_DAYS} \
-         days. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this."
+         days, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this."
     )
 }
 
