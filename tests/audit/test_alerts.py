@@ -362,7 +362,7 @@ def test_a_loss_of_data_outlasts_the_last_good_backup(aws, retained, end):
     assert [subject for _ in range(5) for subject in next_day()] == [NOT_RESTORABLE]
     assert stack.text.startswith("CRITICAL") and refusal(plan, aws, cluster).type == "BackupDoubtful"
     if end == "restore":
-        assert apply(aws, invoke_offered(aws, stack.text))["stage"] == "done"
+        assert apply(aws, invoke_offered(aws, stack.text.partition("anyway")[2]))["stage"] == "done"
     elif end == "old data":
         put_on(aws, cluster, {"main/a": image})
     last = [] if end == "time" else [f"RESOLVED: not restorable for {NAME}"]

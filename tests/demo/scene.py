@@ -24,8 +24,8 @@ EARLIER, LATER = (time(backup["at"]) for backup in EXPECTED["backups"] if backup
 PROGRAMS = re.findall(
     '"(.*?)"', re.search(r"const PROGRAMS[^=]*=([^;]*)", (ROOT / "shared/core/src/shell.rs").read_text())[1]
 )
-# The rule of `is_command` in that file.
-COMMAND = re.compile(rf" *([A-Z]*=|({'|'.join(PROGRAMS)}) ).*(?<![.:])")
+# Like `is_command` in that file.
+COMMAND = re.compile(rf" *([A-Z_]*=|({'|'.join(PROGRAMS)}) ).*(?<![.:])")
 
 
 def wrapped(text: str) -> str:

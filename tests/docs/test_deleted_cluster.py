@@ -122,6 +122,8 @@ def test_a_stack_takes_the_restored_data_for_the_right_one(aws, restore_rules, d
     cluster.delete_by_kops(STORE)
     aws.advance(days=20 if "weeks" in deployed else 1)
     run_bash(aws, VARIABLES + CREATE + WAIT, kops=kops_of(cluster, more={"encryptionConfig": True}))
+    aws.advance(minutes=15)
+    cluster.back_up_by_kops(STORE)
     # The empty etcd has a lower revision, which no restore has caused.
     restore_rules.copies_volumes = True
     assert ask(aws, cluster, "check")["restorable"] == ("weeks" in deployed)

@@ -358,6 +358,7 @@ fn missing_snapshots() {
     assert_snapshot!(found(|account| {
         without_main_b(account);
         restored(account, &[(Stage::CreatingVolumes, "21T07:00")]);
+        records(account).restores.entries[0].progressed_at = time("22T07:00");
     }), @"snapshot_missing main/b, restore_unfinished");
     assert_snapshot!(found(|account| {
         without_main_b(account);
@@ -435,9 +436,10 @@ fn wrong_policies_and_restores() {
     let restore = |stage: Stage, at: &str| found(|account| restored(account, &[(stage, at)]));
     assert_snapshot!(restore(Stage::StartingEtcd, "22T07:00"), @"restore_unfinished");
     assert_snapshot!(restore(Stage::StartingEtcd, "22T07:01"), @"");
-    assert_snapshot!(restore(Stage::StartingEtcd, "20T07:00"), @"restore_unfinished");
-    // It was given up before it changed anything.
-    assert_snapshot!(restore(Stage::CreatingVolumes, "21T07:00"), @"restore_unfinished");
+    assert_snapshot!(restore(Stage::StartingEtcd, "22T05:31"), @"restore_unfinished");
+    assert_snapshot!(restore(Stage::CreatingVolumes, "22T05:31"), @"restore_unfinished");
+    // After two hours without progress it has ended, as `status` says, and the cluster runs.
+    assert_snapshot!(restore(Stage::CreatingVolumes, "22T05:30"), @"");
 }
 
 /// Somebody else's policy takes snapshots of all etcd volumes, and ours has failed.

@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 use super::event::Event;
 use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
-use crate::backup::{BackupWarning, Unusable};
+use crate::backup::{BackupWarning, NoReplay, Unusable};
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
 use crate::format::{list, reported, sanitize, to_the_second};
@@ -74,7 +74,11 @@ impl Warning {
     pub fn is_outdated_in(&self, stage: Stage) -> bool {
         match self {
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
-            Self::Backup(BackupWarning::OtherCluster { .. }) | Self::KeyUnusable(..) => stage == Stage::Done,
+            Self::Backup(
+                BackupWarning::OtherCluster { .. }
+                | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
+            )
+            | Self::KeyUnusable(..) => stage == Stage::Done,
             _ => false,
         }
     }
