@@ -149,7 +149,7 @@ def test_the_command_checks_each_cluster_before_it_audits(aws, cluster):
     cluster.back_up_by_kops(STORE)
 
     run = aws.command("audit")
-    assert run.returncode == 3 and run.stdout.startswith("CRITICAL: 1 of 2 clusters can't be restored"), run
+    assert run.returncode == 3 and run.stdout.startswith("CRITICAL: 1 of 2 clusters may have lost its data"), run
     assert run.stderr == f"Checking {cluster.name} (1 of 2)\nChecking {other.name} (2 of 2)\n"
     assert "another Kubernetes cluster" in run.stdout
 

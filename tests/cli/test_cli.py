@@ -276,7 +276,8 @@ def test_the_command_goes_on_after_the_function_is_killed_or_an_answer_is_lost(a
 def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(aws, cluster, keeps_file):
     """Each run is killed at the first call that no run has reached before.
 
-    `restore_rules` watches the control-plane nodes.
+    `restore_rules` watches the control-plane nodes. Without its file, it could be a colleague's restore, so a person
+    answers the question.
     """
     aws.has_stack = False
     moments = set()
@@ -294,12 +295,15 @@ def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(a
     aws.after_each_call.append(lambda call: kill_if_new(call, "after"))
     for _ in range(200):
         command = start(aws, f"restore {NAME} --yes -o json").result()
+        if not keeps_file and "on another computer" in command.stdout:
+            command = aws.command("restore", NAME, "--state", STORE, typed=f"{NAME}\n")
         if command.returncode != -9:
             break
         if not keeps_file:
             shutil.rmtree(aws.home / "state", ignore_errors=True)
     assert command.returncode == 0, command
-    assert json.loads(command.stdout)["healthy"] is True
+    aws.before_each_call.pop(), aws.after_each_call.pop()
+    assert answer_of(aws, f"status {NAME}")["healthy"] is True
     assert_is_restored(aws, cluster)
     steps = {"ebs:PutSnapshotBlock", "ec2:CreateVolume", "ec2:DeleteTags", "ec2:TerminateInstances", "ec2:CreateTags"}
     assert {name for when, name, _ in moments if when == "after"} >= steps

@@ -41,9 +41,14 @@ def is_backup_read(call):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("part", range(PARTS))
-def test_three_days_pass_after_each_call(aws, restore_rules, part):
+def test_three_days_pass_at_each_step(aws, restore_rules, part):
+    """The laptop sleeps before and after each change, and during each look at the cluster.
+
+    One look is at least four calls, and nothing is decided between them. So a fourth of those calls is enough.
+    """
     assert restore(aws, working_cluster(aws)).returncode == 0
-    numbers = [call.number for call in aws.calls]
+    changes = {call.number for call in aws.calls if call.is_write and "DryRun" not in call.parameters}
+    numbers = [number for number in range(1, len(aws.calls) + 1) if number % 4 == 0 or {number, number + 1} & changes]
     assert len(numbers) > 20
     for number in numbers[part::PARTS]:
         restore_rules.check()
