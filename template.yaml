@@ -659,7 +659,7 @@ Resources:
     Metadata:
       checkov:
         skip:
-          - {id: CKV_AWS_158, comment: AWS encrypts it. Nothing from etcd is logged.}
+          - {id: CKV_AWS_158, comment: AWS encrypts it. No Secret is logged.}
     DeletionPolicy: Delete
     UpdateReplacePolicy: Delete
     Properties:

@@ -12,7 +12,7 @@ from harness.copies import Backups, Data, emptied
 from harness.images import database_in, put_on, replaced_image, sound_image, with_other_uid
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT
-from harness.restore_helpers import ask, calls_of, plan, protect_node, refusal, resources, stopped_at
+from harness.restore_helpers import ask, calls_of, plan, protect_node, refusal, resources, stopped_at, when_first
 from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack, metric
 
@@ -230,7 +230,8 @@ def test_a_file_that_brings_the_accepted_cluster_back_is_resolved_with_its_first
     assert aws.command("download", NAME, tmp_path / "db", "--state", STORE).returncode == 0
     empty_etcd(aws, cluster)
     assert stack.run(minutes=30) == [NOT_RESTORABLE]
-    # The schedule sees the new volumes before etcd has a backup.
+    # The schedule sees the new volumes before etcd has a backup. kops backs up the old etcd once more meanwhile.
+    when_first(aws, "CreateVolume", lambda: aws.clock.after(3, lambda: cluster.back_up_by_kops(STORE)))
     aws.first_backup_seconds = (150, 4)
     with aws.schedule():
         assert aws.command("restore", NAME, "--file", tmp_path / "db", "--state", STORE, "-y").returncode == 0

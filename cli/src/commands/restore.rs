@@ -29,7 +29,7 @@ pub struct Arguments {
     /// Use this file: from download or etcdctl, or kops's etcd.backup.gz. The work is done here, as with --local
     #[arg(long, value_name = "PATH", value_parser = absolute_path, conflicts_with_all = ["at", "backup", "copy", "id"])]
     pub file: Option<String>,
-    /// Copy the volumes from their snapshots as they are. Afterwards, all nodes must be replaced
+    /// Copy the volumes from their snapshots as they are, unchecked. Afterwards, all nodes must be replaced
     #[arg(long)]
     copy: bool,
     /// Create the volumes of a member in this availability zone, for example a=eu-west-2a
@@ -143,17 +143,19 @@ async fn meet_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_
     refuse_if_elsewhere(plan, client).await
 }
 
-/// Like [`refuse_if_at_work`], for a restore of which neither this computer nor the stack has a record.
+/// Like [`refuse_if_at_work`], for the restores that the plan only knows by their volumes.
 async fn refuse_if_elsewhere(plan: &Status, client: &Client<'_>) -> Result<(), Failure> {
     for id in &plan.other_restores {
         let status = json!(Event::with_id(Action::Status, &plan.cluster, id));
-        if !matches!(timeout(ANSWERED_WITHIN, client.status_in_stack(&status)).await, Ok(Ok(Some(_)))) {
+        // With `--local`, it may be one of the stack, which knows whether it has stopped.
+        let Ok(Ok(Some(of_stack))) = timeout(ANSWERED_WITHIN, client.status_in_stack(&status)).await else {
             let message = advice!(
-                "--yes doesn't replace the restore {id}, which may still be at work on another computer. Ask who has \
-                 begun it. To replace it anyway, leave out --yes, and answer the question."
+                "--yes doesn't replace the restore {id}, which may still be at work with --local or on another \
+                 computer. Ask who has begun it. To replace it anyway, leave out --yes, and answer the question."
             );
             return Err(Failure::new(ErrorKind::RestoreInProgress, message));
-        }
+        };
+        refuse_if_at_work(&of_stack, &client.aws.shell())?;
     }
     Ok(())
 }

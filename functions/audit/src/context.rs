@@ -67,9 +67,9 @@ impl<'a> Context<'a> {
         self.settings.is_local() && self.account.working_policy().is_none()
     }
 
-    /// Whether a new cluster has the name of one that is long gone, and no check has read a backup of the new one yet.
+    /// Whether a new cluster has the name of one that is long gone, and the stack hasn't accepted its data yet.
     ///
-    /// Its blank volumes would look like a loss. This ends with its first daily snapshots at the latest.
+    /// Its blank volumes would page as a loss. This ends when a check reads its first backup, or with DLM's daily run.
     /// Test: `test_a_name_that_is_used_again_after_months_causes_no_alert`.
     pub fn is_name_reused(&self, cluster: &AuditedCluster) -> bool {
         let Some(created_at) = cluster.etcd.created_blank_at().filter(|at| *at > self.due_run) else {
@@ -78,8 +78,10 @@ impl<'a> Context<'a> {
         let last_before = cluster.backups.iter().find(|backup| backup.at < created_at);
         // With an older control file, etcd-manager starts no new etcd, and waits for a restore.
         let etcd_created_at = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.created_at);
+        // Without a stack, no check accepts it, and nobody is paged.
         !self.settings.is_local()
             && self.account.records_failure.is_none()
+            && cluster.state_store.failure.is_none()
             && cluster.records.is_none_or(|records| records.accepted.is_none())
             && last_before.is_some_and(|last| last.at + COMPARED_WITHIN < created_at)
             && etcd_created_at.is_none_or(|at| at >= created_at)

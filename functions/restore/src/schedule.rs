@@ -34,6 +34,8 @@ const RUN_SECONDS_MIN: u64 = 10 * 60;
 const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// This is a little less than the time between two audits, so that the second one of them has a newer check.
 const REVIEWED_EVERY: SignedDuration = SignedDuration::from_mins(13);
+/// For this time after a restore, each run of the schedule looks for its first backup.
+const FIRST_BACKUP_WITHIN: SignedDuration = SignedDuration::from_mins(30);
 /// If the evidence hasn't come within this time, only the daily runs go on looking for it.
 const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 /// The records of a cluster stay for this time after it is gone, like its long lock. Each run scans all records, so
@@ -174,8 +176,10 @@ fn is_busy(remembered: &Remembered, now: Timestamp) -> bool {
     remembered.restores.latest().is_some_and(Restore::is_running) || remembered.daily_run.is_leased(now)
 }
 
-/// Two things don't wait for the next review. One is a new tag `etcd-backup=off`, because the cluster may be deleted a
-/// minute later. The other is kops's first backup after a restore without the stack, because it may end an incident.
+/// A check is reviewed after [`REVIEWED_EVERY`], and at once after one of these:
+///
+/// - a new tag `etcd-backup=off`, because the cluster may be deleted a minute later
+/// - kops's first backup after a restore that the stack doesn't know, because it may end an incident
 async fn is_review_due(
     context: Context<'_>,
     cluster: &ClusterName,
@@ -189,8 +193,9 @@ async fn is_review_due(
     if now >= run.reviewed_at + REVIEWED_EVERY || found.is_off && !run.is_off {
         return true;
     }
-    let restored_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []));
-    let is_awaited = |check: &Check| restored_at.is_some_and(|at| now < at + REPEATED_AFTER && !check.covers(at));
+    let started_at =
+        unknown_restore_started_at(cluster, remembered, found).filter(|at| now < *at + FIRST_BACKUP_WITHIN);
+    let is_awaited = |check: &Check| started_at.is_some_and(|at| !check.covers(at));
     if !remembered.check.as_ref().is_some_and(is_awaited) {
         return false;
     }
@@ -199,6 +204,15 @@ async fn is_review_due(
         .backup_store(&MAIN.into())
         .and_then(|main| main.newest_backup(now))
         .is_some_and(|last| last.at > run.reviewed_at)
+}
+
+/// When nodes have attached the volumes of a restore that the stack doesn't know.
+///
+/// The volumes are some minutes older, and kops goes on backing up the old etcd meanwhile.
+fn unknown_restore_started_at(cluster: &ClusterName, remembered: &Remembered, found: &Found) -> Option<Timestamp> {
+    let created_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []))?;
+    let attached_at = found.volumes.iter().filter_map(|volume| Some(volume.attachment.as_ref()?.since)).min();
+    Some(attached_at.unwrap_or(created_at))
 }
 
 /// Whether a newer backup may settle what a check could not.
@@ -267,7 +281,7 @@ async fn review_check(
     }
     let store = state_store::read(context.aws, context.settings, cluster).await;
     let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
-    let restored_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []));
+    let restored_at = unknown_restore_started_at(cluster, remembered, found);
     if let Some(check) = &remembered.check
         && (lacks_evidence(check, &found.volumes, created_at.max(restored_at), now)
             || may_be_solved(context, check, now).await?)

@@ -47,9 +47,10 @@ pub fn warnings(event: &Event, copies: &Copies, backups: &Backups) -> Vec<Warnin
     }
     // A copy isn't read, so the last backup that was read before it shows which cluster it has.
     let last_read = |copy: &Backup| backups.good().find(|(one, _)| one.at <= copy.at).map(|(one, _)| one);
-    let since = backups.accepted.as_ref().map(|accepted| accepted.since).filter(|_| !event.wants_newest());
-    let is_history =
-        |copy: &&Backup| Some(copy.at) <= since && last_read(copy).is_some_and(|one| backups.is_foreign(one));
+    let is_history = |copy: &&Backup| {
+        let is_before_choice = backups.accepted.as_ref().is_some_and(|accepted| copy.at <= accepted.since);
+        !event.wants_newest() && is_before_choice && last_read(copy).is_some_and(|one| backups.is_foreign(one))
+    };
     if let Some(copy) = of_main.iter().find(|copy| last_read(copy).is_some_and(|one| backups.is_doubtful(one))) {
         warnings.push(Warning::Backup(BackupWarning::Doubtful(Doubtful::new(copy))));
     } else if let Some(copy) = of_main.iter().find(is_history) {

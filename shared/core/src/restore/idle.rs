@@ -1,6 +1,6 @@
 //! How a restore ends that has made no progress for two hours. It starts nothing any more.
 //!
-//! Without a stack, nothing writes that end to the record. So `status`, `prune`, `accept` and the audit all ask here.
+//! Without a stack, only the next restore writes that end to the record. So `status`, `prune`, `accept` and the audit all ask here.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub enum IdleEnd {
 }
 
 impl Restore {
-    /// An idle restore will never resume, so this changes it to how it will end. `volumes` are those of its cluster.
+    /// Changes an idle restore to how it will end. This saves nothing. `volumes` are those of its cluster.
     pub fn foresee_end(&mut self, volumes: &[Volume], state: &ClusterState, now: Timestamp) {
         // While etcd starts, only the cluster shows how it ends.
         if self.stage == Stage::StartingEtcd && matches!(state, ClusterState::Unknown(Uncertainty::Aws(_))) {

@@ -314,7 +314,7 @@ fn offer_other_backup(event: &Event, shell: &Shell) -> Advice {
 /// Offers the same plan with `copy`.
 fn offer_copy(event: &Event, shell: &Shell) -> Advice {
     let copy = Event { copy: true, backup: event.named_restore().and(event.backup.clone()), ..event.clone() };
-    advice!("If this can't be solved, copy the volumes as they are. Afterwards, all nodes must be replaced:")
+    advice!("If this can't be solved, copy the volumes as they are, unchecked. Afterwards, all nodes must be replaced:")
         .command(copy.command(shell))
 }
 

@@ -127,7 +127,7 @@ impl Warning {
                  name it. If the cluster was created again, its old data is in those. To see them:"
             )
             .command(shell.etcd_backup("list", cluster)),
-            Self::Copies => "The volumes are copied as they are. A member whose copy is older than the others may \
+            Self::Copies => "The volumes are copied as they are, and their data isn't checked. A member whose copy is older than the others may \
                  never become healthy. Afterwards, every node must be replaced, because it ignores changes."
                 .into(),
             Self::CopiesNotGood(unusable) => {
