@@ -481,13 +481,40 @@ def test_a_name_that_is_used_again_after_months_causes_no_alert(aws, stack, clus
     assert restored["stage"] == "done" and restored["backup"]["id"] != old
 
 
-def test_blank_volumes_of_a_cluster_that_was_lost_weeks_ago_are_no_new_cluster(aws, stack):
+@pytest.mark.parametrize("evidence", ["control file", "seen as lost"])
+def test_blank_volumes_of_a_cluster_that_was_lost_weeks_ago_are_no_new_cluster(aws, stack, evidence):
     cluster = stack.add_cluster()
+    cluster.back_up()
     cluster.lose_volumes()
     aws.advance(days=20)
     stack.working.clear()
+    if evidence == "seen as lost":
+        aws.settings["STATE_STORE"] = "none"
+        stack.run(minutes=15)
     cluster.update_by_kops()
-    assert f"CRITICAL: volume missing for {NAME}" in stack.run(minutes=30)
+    stack.run(minutes=30)
+    assert "Blank volumes have replaced" in stack.text
+
+
+def test_a_name_that_is_used_again_does_not_hide_a_lost_volume(aws, stack):
+    aws.settings["STATE_STORE"] = "none"
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    cluster.back_up()
+    stack.delete(cluster)
+    aws.advance(days=20)
+    stack.create(cluster)
+    cluster.lose_volumes("main/a", "main/b")
+    assert "main/a of k8s.mycompany.tld has no volume" in aws.invoke("audit", {"alert": False})["text"]
+
+
+def test_the_first_check_accepts_an_old_snapshot_of_a_volume_that_is_still_in_use(aws):
+    cluster = aws.cluster(control_plane_nodes=1)
+    cluster.back_up()
+    aws.advance(days=8)
+    assert ask(aws, cluster, "check")["restorable"]
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.back_up()
+    assert refusal(plan, aws, cluster).type == "BackupDoubtful"
 
 
 def test_a_cluster_that_is_deleted_soon_after_it_was_excluded_is_silent(aws, stack, cluster):

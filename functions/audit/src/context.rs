@@ -8,6 +8,7 @@ use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, MAIN, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
+use etcd_backup_core::state::VolumeFault;
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -83,6 +84,7 @@ impl<'a> Context<'a> {
             && self.account.records_failure.is_none()
             && cluster.state_store.failure.is_none()
             && cluster.records.is_none_or(|records| records.accepted.is_none())
+            && cluster.health.all_members().all(|member| member.has_data() || member.fault == Some(VolumeFault::Blank))
             && last_before.is_some_and(|last| last.at + COMPARED_WITHIN < created_at)
             && etcd_created_at.is_none_or(|at| at >= created_at)
     }

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
 use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
-use etcd_backup_core::backup::{BackupError, BackupWarning, COMPARED_WITHIN, Next};
+use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, COMPARED_WITHIN, Next};
+use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Action, Check, DataToWrite, Drift, Event, Plan, Problem, Warning};
@@ -224,8 +225,9 @@ async fn update_accepted(
         _ => return Ok(()),
     };
     // If a name is used again, the newest backup is that of a dead cluster until the new etcd has one.
-    let is_stale = doubtful.or(sound).is_some_and(|chosen| chosen.at + COMPARED_WITHIN < Timestamp::now());
-    if is_stale && catalog.backups.accepted_cluster().is_none() {
+    let created_at = Cluster::find(&catalog.cluster, &catalog.volumes, []).created_blank_at();
+    let is_dead = |chosen: &Backup| Some(chosen.at) < created_at && chosen.at + COMPARED_WITHIN < Timestamp::now();
+    if catalog.backups.accepted_cluster().is_none() && doubtful.or(sound).is_some_and(is_dead) {
         return Ok(());
     }
     if let Some(accepted) = catalog.backups.accepted_after_check(sound, doubtful) {

@@ -150,10 +150,11 @@ impl Shell {
     /// Why a volume that a restore has left stops a command, after "because". Only that restore's record knows more.
     pub fn volume_waits(&self, cluster: &ClusterName, volume: &VolumeId) -> Advice {
         advice!(
-            "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran, and add \
-             --local if it had --local or --file:"
+            "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran. If it had \
+             --local or --file, add --local and your state store:"
         )
         .command(self.etcd_backup("status", cluster))
+        .then("If its record is gone, and the cluster runs on other volumes, delete that volume in the EC2 console.")
     }
 
     /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
