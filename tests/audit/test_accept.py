@@ -197,7 +197,9 @@ def test_after_a_restore_the_snapshots_of_the_emptied_etcd_are_history(aws):
     copied, emptied = plan(aws, cluster, copy=True), plan(aws, cluster, at=at)
     assert copied["backup"]["id"] == good != emptied["backup"]["id"] and "another Kubernetes" not in copied["text"]
     for planned in (emptied, plan(aws, cluster, backup=emptied["backup"]["id"]), plan(aws, cluster, at=at, copy=True)):
-        assert "another Kubernetes cluster than the present one" in planned["text"] and "The file" not in planned["text"]
+        assert (
+            "another Kubernetes cluster than the present one" in planned["text"] and "The file" not in planned["text"]
+        )
     assert plan(aws, cluster, backup=good)["warnings"] == []
 
 
