@@ -127,8 +127,9 @@ impl Warning {
                  name it. If the cluster was created again, its old data is in those. To see them:"
             )
             .command(shell.etcd_backup("list", cluster)),
-            Self::Copies => "The volumes are copied as they are, and their data isn't checked. A member whose copy is older than the others may \
-                 never become healthy. Afterwards, every node must be replaced, because it ignores changes."
+            Self::Copies => "The volumes are copied as they are, and their data isn't checked. A member whose copy is \
+                 older than the others may never become healthy. Afterwards, every node must be replaced, because it \
+                 ignores changes."
                 .into(),
             Self::CopiesNotGood(unusable) => {
                 advice!("These snapshots aren't good. To copy older ones, name an earlier time:\n{unusable}")
