@@ -498,6 +498,36 @@ def test_blank_volumes_of_a_cluster_that_was_lost_weeks_ago_are_no_new_cluster(a
     assert "Blank volumes have replaced" in stack.text
 
 
+@pytest.mark.parametrize(
+    ("loss", "days_to_blank_volumes", "days_to_stack"),
+    [("lost", 0, 8), ("lost", 6, 2), ("lost", 10, 0), ("deleted", 10, 0)],
+)
+def test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts(
+    aws, loss, days_to_blank_volumes, days_to_stack
+):
+    cluster, s3 = aws.cluster(NAME, control_plane_nodes=1), aws.boto("s3")
+    cluster.write_control_files("my-kops-state")
+    cluster.back_up()
+    cluster.lose_volumes() if loss == "lost" else cluster.delete_by_kops(STORE)
+    aws.advance(days=days_to_blank_volumes)
+    # Step 2a of the runbook for a deleted cluster.
+    for marker in s3.list_object_versions(Bucket="my-kops-state").get("DeleteMarkers", []):
+        s3.delete_object(Bucket="my-kops-state", Key=marker["Key"], VersionId=marker["VersionId"])
+    cluster.create_by_kops(STORE, etcd="3.5.21")
+    aws.advance(days=days_to_stack, hours=1)
+    stack = Stack(aws)
+    assert stack.run(minutes=30) == [f"CRITICAL: volume missing for {NAME}"]
+
+    for name in ("main", "events"):
+        s3.delete_object(**cluster.file_in(STORE, f"backups/etcd/{name}/control/etcd-cluster-created"))
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    assert cluster.validate_by_kops(minutes=20)
+    stack.working.append(cluster)
+    assert stack.run(hours=1) == [NOT_RESTORABLE] and "may have lost its data" in stack.text
+    cluster.lose_volumes()
+    assert refusal(aws.invoke, "restore", {"cluster": NAME}).type == "BackupDoubtful"
+
+
 def test_a_name_that_is_used_again_does_not_hide_a_lost_volume(aws, stack):
     aws.settings["STATE_STORE"] = "none"
     cluster = stack.add_cluster(control_plane_nodes=3)

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use etcd_backup_core::backup::COMPARED_WITHIN;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::ids::{ClusterName, MAIN, VolumeId};
+use etcd_backup_core::ids::{ClusterName, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::VolumeFault;
@@ -77,16 +76,13 @@ impl<'a> Context<'a> {
             return false;
         };
         let last_before = cluster.backups.iter().find(|backup| backup.at < created_at);
-        // With an older control file, etcd-manager starts no new etcd, and waits for a restore.
-        let etcd_created_at = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.created_at);
         // Without a stack, no check accepts it, and nobody is paged.
         !self.settings.is_local()
             && self.account.records_failure.is_none()
             && cluster.state_store.failure.is_none()
             && cluster.records.is_none_or(|records| records.accepted.is_none())
             && cluster.health.all_members().all(|member| member.has_data() || member.fault == Some(VolumeFault::Blank))
-            && last_before.is_some_and(|last| last.at + COMPARED_WITHIN < created_at)
-            && etcd_created_at.is_none_or(|at| at >= created_at)
+            && last_before.is_some_and(|last| last.is_from_before_name_reuse(&cluster.etcd, &cluster.state_store))
     }
 
     /// When a person has accepted a change of a cluster, unless a restore has chosen its data since.

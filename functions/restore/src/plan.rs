@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
 use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
-use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, COMPARED_WITHIN, Next};
+use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, Next};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
@@ -225,8 +225,8 @@ async fn update_accepted(
         _ => return Ok(()),
     };
     // If a name is used again, the newest backup is that of a dead cluster until the new etcd has one.
-    let created_at = Cluster::find(&catalog.cluster, &catalog.volumes, []).created_blank_at();
-    let is_dead = |chosen: &Backup| Some(chosen.at) < created_at && chosen.at + COMPARED_WITHIN < Timestamp::now();
+    let etcd = Cluster::find(&catalog.cluster, &catalog.volumes, []);
+    let is_dead = |chosen: &Backup| chosen.is_from_before_name_reuse(&etcd, &catalog.state_store);
     if catalog.backups.accepted_cluster().is_none() && doubtful.or(sound).is_some_and(is_dead) {
         return Ok(());
     }

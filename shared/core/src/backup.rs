@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 pub use self::accepted::Accepted;
-pub use self::doubt::{COMPARED_WITHIN, Doubt};
+pub use self::doubt::Doubt;
 pub use self::error::{BackupError, NoBackup, SetAside, SmallDisk, state_store_note};
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
 pub use self::selector::{Request, Selector};
