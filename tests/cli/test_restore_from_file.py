@@ -88,6 +88,13 @@ def test_a_plan_shows_the_path_the_contents_and_the_time_of_the_data(aws, cluste
     assert not answer["warnings"] and not changes(aws)
 
 
+def test_a_drill_that_has_passed_warns_of_the_file_of_another_cluster(aws, cluster):
+    own, other = answer_of(aws, "drill --file own.db"), answer_of(aws, "drill --file other.db")
+    assert own["stage"] == other["stage"] == "done" and OTHER_CLUSTER not in own["text"]
+    assert other["warnings"] == answer_of(aws, "restore --file other.db --dry-run")["warnings"]
+    assert OTHER_CLUSTER in " ".join(start(aws, "drill --file other.db").result().stderr.split())
+
+
 def test_the_stack_accepts_the_data_of_another_cluster_and_can_roll_it_back(aws, cluster):
     aws.invoke("converge", {})
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})

@@ -14,7 +14,19 @@ from harness.etcd import Member, free_port
 from harness.images import database_in, put_on, volume_with
 from harness.invariants import run_commands
 from harness.programs import require
-from harness.restore_helpers import KEY, ask, calls_of, changes, deny, plan, refusal, resources, small_cluster, work_on
+from harness.restore_helpers import (
+    KEY,
+    ask,
+    calls_of,
+    changes,
+    deny,
+    plan,
+    refusal,
+    resources,
+    small_cluster,
+    stopped_at,
+    work_on,
+)
 from harness.written_volume import is_accepted
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -62,6 +74,16 @@ def test_a_drill_writes_reads_back_creates_and_deletes(aws):
     [line] = re.findall(".*drill ended.*", aws.logs("restore"))
     assert answer["restore_id"] in line and answer["backup"]["id"] in line
     assert ask(aws, cluster, "status", restore_id=answer["restore_id"])["seconds"] == answer["seconds"]
+
+
+def test_a_drill_keeps_the_warnings_of_its_plan_but_takes_over_no_restore(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    aws.advance(minutes=10)
+    at = f"{aws.now - timedelta(minutes=1):%FT%TZ}"
+    [of_plan] = plan(aws, cluster, at=at)["warnings"]
+    stopped_at(aws, cluster, "creating_volumes")
+    drill = ask(aws, cluster, "drill", at=at)
+    assert (drill["stage"], drill["warnings"]) == ("done", [of_plan])
 
 
 def test_a_killed_drill_leaves_nothing(aws):

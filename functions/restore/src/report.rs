@@ -96,7 +96,8 @@ impl Report<'_> {
         let resume = self.is_paused(record, restore).then(|| self.shell.resume(restore.plan.cluster(), restore.id()));
         let has_stopped = !restore.is_running() && restore.stage != Stage::Replaced;
         let problem = if has_stopped { restore.problem.as_ref() } else { None };
-        let of_plan = restore.plan.warnings.iter().filter(|warning| !warning.is_outdated_in(restore.stage));
+        let of_plan =
+            restore.plan.warnings.iter().filter(|warning| !warning.is_outdated_in(restore.stage, restore.is_drill));
         let warnings = of_plan.chain(&restore.warnings).cloned().collect_vec();
         let mut status = Status {
             is_drill: restore.is_drill,

@@ -71,14 +71,16 @@ impl Warning {
     }
 
     /// Whether this warning of a plan is no longer true when its restore has reached this stage.
-    pub fn is_outdated_in(&self, stage: Stage) -> bool {
+    ///
+    /// A drill changes nothing, so what its plan has found stays true. But it has replaced no unfinished restore.
+    pub fn is_outdated_in(&self, stage: Stage, is_drill: bool) -> bool {
         match self {
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
             Self::Backup(
                 BackupWarning::OtherCluster { .. }
                 | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
             )
-            | Self::KeyUnusable(..) => stage == Stage::Done,
+            | Self::KeyUnusable(..) => stage == Stage::Done && !is_drill,
             _ => false,
         }
     }
