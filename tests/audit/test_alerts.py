@@ -1,6 +1,7 @@
 """With the template's schedules, a fault is told soon and once, its end is told too, and ordinary days are silent."""
 
 import json
+import re
 from datetime import timedelta
 
 import pytest
@@ -190,6 +191,8 @@ def test_nodes_that_do_not_come_back_are_critical(aws, stack, cluster):
     aws.zones_without_capacity = {"eu-west-2a"}
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     assert stack.run(minutes=30) == [f"CRITICAL: etcd is down for {NAME}"]
+    # A new cluster looks the same, and never had any data.
+    assert "Its volumes are still there" in stack.text and "data is still there" not in stack.text
 
     # The node comes back, but etcd doesn't.
     stack.working.clear()
@@ -198,6 +201,23 @@ def test_nodes_that_do_not_come_back_are_critical(aws, stack, cluster):
     aws.zones_without_capacity = set()
     assert stack.run(minutes=60) == [f"CRITICAL: backups stopped for {NAME}"]
     assert not any(audit["text"].startswith("OK") for audit in stack.audits[-3:])
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+def test_a_cluster_that_may_never_have_run_is_warned_of_the_control_file(aws, stack, has_backup):
+    """Without a backup, the state store is as kops has left it for etcd-manager, which may not write to it."""
+    cluster, s3 = stack.add_cluster(), aws.boto("s3")
+    stack.working.clear()
+    for file in s3.list_objects_v2(Bucket="my-kops-state")["Contents"]:
+        if file["Key"].endswith("-created") or (file["Key"].endswith((".meta", ".gz")) and not has_backup):
+            s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    aws.advance(hours=1)
+    assert stack.run(minutes=30) == [f"CRITICAL: state store unsafe for {cluster.name}"]
+    [step] = re.findall("Write the file at once.*?\nE=", aws.messages[-1]["message"], re.DOTALL)
+    if has_backup:
+        assert step == "Write the file at once:\nE="
+    else:
+        assert "new cluster that has never run" in step and "/var/log/etcd.log" in step
 
 
 @pytest.mark.parametrize(

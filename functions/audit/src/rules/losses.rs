@@ -105,7 +105,7 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
     let message = format!("{}: {}", cluster.name, health.state().text());
     let activities = context.shell.scaling_activities();
     let next_step =
-        advice!("Its data is still there. See why its control-plane nodes don't come back:").command(activities);
+        advice!("Its volumes are still there. See why its control-plane nodes don't come back:").command(activities);
     Some(Finding::critical(Kind::EtcdWarning, message, next_step))
 }
 

@@ -203,12 +203,22 @@ impl BackupStoreProblem {
                 "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:"
             )
             .commands(self.script(self.deletions(shell))),
-            Flaw::CreatedMissing => advice!("Write the file at once:")
-                .commands(self.script(vec![write_created(shell)]))
-                .then(
-                    "Then check whether your data is still there. If it isn't, restore a backup from before the loss:",
-                )
-                .command(ShellCommand::new("kubectl get namespaces")),
+            Flaw::CreatedMissing => {
+                // An old cluster whose backups have expired looks the same as a new one.
+                let write = if self.newest_backup.is_some() {
+                    "Write the file at once:"
+                } else {
+                    "Write the file at once, unless this is a new cluster that has never run. With the file, its etcd \
+                     would never start, so read /var/log/etcd.log on a control-plane node instead. If the cluster has \
+                     run before:"
+                };
+                Advice::from(write)
+                    .commands(self.script(vec![write_created(shell)]))
+                    .then(
+                        "Then check whether your data is still there. If it isn't, restore a backup from before the loss:",
+                    )
+                    .command(ShellCommand::new("kubectl get namespaces"))
+            }
             Flaw::SpecMissing => {
                 advice!("Write both files again, because the other one is probably as old.").and(repair)
             }
