@@ -212,6 +212,18 @@ def test_cancel_leaves_everything_as_it_was_before(aws, cluster, state):
     assert refusal(ask, aws, cluster, "cancel").type == "RestoreNotFound"
 
 
+@pytest.mark.parametrize("option", ["at", "backup"])
+def test_after_cancel_the_same_backup_is_offered_again(aws, cluster, option):
+    chosen = {"backup": cluster.back_up()["main/a"], "at": f"{aws.now:%FT%TZ}"}
+    aws.advance(hours=1)
+    cluster.back_up()
+    stopped = stopped_at(aws, cluster, "creating_volumes", **{option: chosen[option]})
+    for action in ("cancel", "status"):
+        planned = invoke_offered(aws, ask(aws, cluster, action)["text"])
+        assert (planned["stage"], planned["options"]) == ("planned", {option: chosen[option]})
+        assert planned["backup"] == stopped["backup"]
+
+
 def test_cancel_is_refused_while_control_plane_nodes_are_replaced(aws, cluster):
     assert refusal(ask, aws, cluster, "cancel").type == "RestoreNotFound"
     event = event_to_apply(ask(aws, cluster, "plan"))

@@ -73,7 +73,9 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         Stage::Done => after_restore(restore, shell),
         Stage::Cancelled if is_in_use => after_restore(restore, shell),
         Stage::Cancelled => {
-            vec![advice!("If you still want to restore the cluster, make a new plan:").command(new_plan)]
+            // The newest backup may have the state that the person wanted to leave.
+            let same_plan = restore.plan.event.command(shell);
+            vec![advice!("If you still want to restore the cluster, make a new plan:").command(same_plan)]
         }
         Stage::Replaced => Vec::new(),
         _ if restore.cancelled.is_some() => Vec::new(),
