@@ -439,15 +439,26 @@ def test_looking_at_a_wiped_cluster_does_not_end_its_incident_but_accept_does(aw
     assert stack.run(hours=1) == [] and stack.text.startswith("OK: 1 cluster")
 
 
-def test_after_an_accepted_deletion_download_names_the_backups_from_before(aws, stack, cluster, tmp_path):
+@pytest.mark.parametrize("has_blank_volumes", [False, True])
+def test_after_an_accepted_deletion_the_backups_from_before_are_named(aws, stack, cluster, tmp_path, has_blank_volumes):
     last = cluster.back_up()["main/a"]
     stack.delete(cluster)
     accept(aws, "--yes")
-    download = ["download", NAME, tmp_path / "db", "--state", STORE]
-    error = json.loads(aws.command(*download, "-o", "json").stdout)
-    assert error["errorType"] == "NoBackup" and "only has backups from before its deletion" in error["errorMessage"]
-    assert last in invoke_offered(aws, error["errorMessage"])["text"]
-    assert aws.command(*download, "--backup", last).returncode == 0
+    lines = [["download", NAME, tmp_path / "db", "--state", STORE]]
+    if has_blank_volumes:
+        aws.advance(days=7)
+        cluster.create_by_kops(STORE)
+        # With this file, as after step 2a of the runbook, no empty etcd starts.
+        for name in ("main", "events"):
+            created = cluster.file_in(STORE, f"backups/etcd/{name}/control/etcd-cluster-created")
+            aws.boto("s3").put_object(**created, Body="{}")
+        aws.advance(minutes=10)
+        lines.append(["restore", NAME, "--dry-run"])
+    for line in lines:
+        error = json.loads(aws.command(*line, "-o", "json").stdout)
+        assert error["errorType"] == "NoBackup" and "only has backups from before its deletion" in error["errorMessage"]
+        assert last in invoke_offered(aws, error["errorMessage"])["text"]
+        assert aws.command(*line, "--backup", last).returncode == 0
 
 
 def test_only_the_accepted_deletion_was_on_purpose(aws, stack, cluster):

@@ -129,7 +129,7 @@ impl BackupError {
                     .command(shell.etcd_backup("list", cluster))
             }
             Self::NoRollback(id) => advice!(
-                "The restore {id} can't be rolled back, because it has taken no snapshots of old volumes. To see all \
+                "The restore {id} can't be rolled back, because there are no snapshots of old volumes. To see all \
                  backups:"
             )
             .command(shell.etcd_backup("list", cluster)),
@@ -241,7 +241,7 @@ impl NoBackup {
             return set_aside;
         }
         Some(match request.selector {
-            Selector::Latest if self.has_volumes => {
+            Selector::Latest if !self.has_only_history && self.has_volumes => {
                 advice!("The etcd volumes still exist. To take a backup of them:").command(command("backup"))
             }
             Selector::Latest if !self.has_only_history => {
