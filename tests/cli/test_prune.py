@@ -5,9 +5,10 @@ import json
 import pytest
 
 from harness.command import CTRL_C, QUESTION, without_control_codes
+from harness.emulated_aws.permissions import Need
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on, invoke_offered, volumes_of
-from harness.restore_helpers import ask, calls_of, plan, resources, stopped_at, when_first
+from harness.restore_helpers import KEY, ask, calls_of, plan, resources, stopped_at, when_first
 from harness.shell import blocks
 
 NAME = "k8s.mycompany.tld"
@@ -95,6 +96,30 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     deletions = calls_of(aws, "DeleteSnapshot") + calls_of(aws, "DeleteVolume")
     assert all(call.access_key_id.startswith("AKIAETCDBACK") for call in deletions), "no function deletes"
     assert_runs_on(aws, cluster, volumes_of(restored))
+    if has_stack:
+        error = json.loads(aws.command("restore", NAME, "--backup", restored["restore_id"], "-o", "json").stdout)
+        assert error["errorType"] == "NoBackup" and "there are no snapshots of old volumes" in error["errorMessage"]
+
+
+@pytest.mark.parametrize("encrypted", ["snapshots", "state store"])
+def test_its_policy_only_uses_a_customers_key_through_ec2_and_s3(aws, encrypted):
+    aws.settings |= {"HOURLY_RETAIN_COUNT": "0", "RETAIN_COUNT": "3"}
+    volume = {"encrypted": True, "kms_key_id": KEY} if encrypted == "snapshots" else {}
+    cluster = aws.cluster(NAME, control_plane_nodes=1, volume=volume)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    if encrypted == "state store":
+        rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms", "KMSMasterKeyID": KEY}}
+        aws.boto("s3").put_bucket_encryption(
+            Bucket="my-kops-state", ServerSideEncryptionConfiguration={"Rules": [rule]}
+        )
+    aws.invoke("converge", {})
+    aws.advance(days=3)
+    orphans = roll(aws, cluster)
+    cluster.back_up_by_kops(STORE)
+    permissions = aws.allow("etcd-backup", [POLICY])
+    assert {*prune(aws, "--yes")["deleted"]} == {*orphans} and not permissions.denied
+    assert "kms:Decrypt" in {action for _, action in permissions.used}
+    assert not permissions.allows(Need("kms:Decrypt", KEY, {}))
 
 
 def test_its_policy_cannot_begin_cancel_or_accept_anything(aws, cluster):

@@ -114,11 +114,12 @@ def test_the_documented_permissions_are_enough_with_a_customers_key(aws):
     aws.has_stack = False
     cluster = small_cluster(aws, volume=ENCRYPTED)
     listed = re.findall(r"`((?:ec2|ebs|s3|kms):\w+)`", section("docs/guides/security.md", "Look into backups"))
-    aws.allow("etcd-backup", [{"Statement": {"Effect": "Allow", "Action": listed, "Resource": "*"}}])
+    policy = json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))
+    parts = [one | {"Action": [name for name in listed if name in one["Action"]]} for one in policy["Statement"]]
+    aws.allow("etcd-backup", [{"Statement": parts}])
     run = aws.command("get", cluster.name)
     assert run.returncode == 0, run.stderr
 
-    policy = json.loads(*blocks("docs/guides/security.md", "Run without a stack", "json"))
     permissions = aws.allow("etcd-backup", [policy])
     run = aws.command("restore", cluster.name, "--yes")
     assert run.returncode == 0, run.stderr
