@@ -6,13 +6,14 @@ Those that deploy are in deployment/test_template.py, and those whose output a p
 import json
 import re
 import subprocess
+from fnmatch import fnmatch
 
 import pytest
 
-from harness.images import kubernetes_objects, put_on
+from harness.images import kubernetes_objects, put_on, replaced_image
 from harness.lambda_runtime import ROOT
 from harness.programs import require
-from harness.restore_helpers import changes
+from harness.restore_helpers import ask, changes, refusal
 from harness.shell import blocks, run_bash, run_with_real_cli, section
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
@@ -41,6 +42,35 @@ def test_each_statement_of_a_topic_policy_has_its_own_sid():
     """Otherwise SNS refuses the policy."""
     [block] = [block for block in ALL_BLOCKS if "set-topic-attributes" in block]
     assert len(set(re.findall(r'"Sid": "(\w+)"', block))) == block.count('"Effect"') > 1
+
+
+def statements(text):
+    """The statements of policies, whether they are in JSON, in a shell script or in Terraform."""
+    for effect in re.finditer(r'\bEffect"? *[:=]', text):
+        start, depth = text.rindex("{", 0, effect.start()), 0
+        for end in range(start, len(text)):
+            depth += {"{": 1, "}": -1}.get(text[end], 0)
+            if depth == 0:
+                break
+        yield text[start : end + 1]
+
+
+def values(statement, name):
+    found = re.search(rf'\b{name}"? *[:=]\s*(\[.*?\]|\S+)', statement, re.DOTALL)
+    return re.findall('"(.*?)"', found[1])
+
+
+def test_no_policy_decrypts_all_that_the_account_has_encrypted():
+    """A statement with a `Principal` is for the policy of one resource, in which `*` only means that resource."""
+    with_any_key = [
+        statement
+        for page in PAGES
+        for statement in statements(page.read_text())
+        if "Principal" not in statement
+        and any(fnmatch("kms:decrypt", action.lower()) for action in values(statement, "Action"))
+        and any(resource.endswith("*") for resource in values(statement, "Resource"))
+    ]
+    assert with_any_key and [statement for statement in with_any_key if "kms:ViaService" not in statement] == []
 
 
 def test_no_deployment_sets_a_parameter_back():
@@ -151,6 +181,18 @@ def test_a_snapshot_without_tags_is_restored_as_the_page_on_errors_says(aws):
     aws.ec2.tags[snapshot].clear()
     *_, tag_and_plan = blocks("docs/runbooks/errors.md", "NoBackup")
     assert re.search(f"Backup .*{snapshot}", run_bash(aws, tag_and_plan.replace("snap-0123456789abcdef0", snapshot)))
+
+
+def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(aws):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    [good] = cluster.back_up().values()
+    aws.advance(hours=1)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.back_up()
+    [backup, *_] = re.findall(r"--backup (\S+)", refusal(ask, aws, cluster, "plan").message)
+    event = json.loads(*blocks("docs/runbooks/errors.md", "BackupDoubtful", "json"))
+    done = aws.restore(aws.invoke("restore", event | {"backup": backup})["next_event"])
+    assert "backup" in event and (done["stage"], done["backup"]["id"]) == ("done", good)
 
 
 def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
