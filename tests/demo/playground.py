@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 import boto3
 
 from harness.history import step
+from harness.images import put_on, with_other_uid
 from harness.lambda_runtime import FunctionError, Process, binary
 from harness.shell import blocks
 from scene import CLUSTER, EARLIER, ETCD, STORE, Scene, wrapped
@@ -38,6 +39,8 @@ and can't reach the real AWS. Begin with `etcd-backup explain`, or with these:
   rebuild-cluster   deletes the cluster, and creates it again with its name
   deploy-stack      deploys the stack. Then run etcd-backup audit, or
                     lose-volumes for the README's restore with one event
+  stop-dlm          lets DLM miss its runs, for an alert. Then: pass-time 26h
+  start-dlm         ends that, so the alert is resolved. Then: pass-time 2h
   add-replica       replicates the state store to another account
   stop-replica      deletes S3's rule for that. Then: pass-time 3h
   forbid-volumes    lets restores fail, until allow-volumes. Then: pass-time 1d
@@ -107,6 +110,9 @@ class Playground:
         aws.kops.delete_by_kops(STORE)
         aws.kops.create_by_kops(STORE, etcd=ETCD)
         aws.kops.validate_by_kops(minutes=20)
+        # All emulated new clusters have the same UID of `kube-system`, so a second one would look like the first.
+        empty = aws.ec2.volumes[aws.kops.volumes["main/a"]].image
+        put_on(aws, aws.kops, {"main/a": with_other_uid(empty, aws.home, int(aws.now.timestamp()))})
         aws.pass_time(timedelta(minutes=15))
         return (
             f"{CLUSTER} is a new, empty cluster. That looks like a loss of its data:\n"
@@ -120,6 +126,23 @@ class Playground:
         self._aws.pass_time(timedelta(minutes=1))
         text = "The stack is deployed. It has created the DLM policy and made its first check. From now on, etcd-backup invokes its functions."
         return text if self._aws.kops.volumes else f"{text}\nThe cluster is lost. {self._restore_by_event()}"
+
+    def stop_dlm(self) -> str:
+        """A day isn't always enough for the alert, because the audit gives each daily run 90 minutes."""
+        note = ""
+        if not self._aws.has_stack:
+            note = f"Only the stack sends alerts, so deploy-stack has run first.\n{self.deploy_stack()}\n"
+        self._aws.dlm_misses_runs = True
+        return (
+            f"{note}DLM now misses its runs without an error, until `start-dlm`. To see the alert about the missing "
+            "daily snapshot, run `pass-time 26h`. It comes twice: as news, and in the daily list."
+        )
+
+    def start_dlm(self) -> str:
+        if not self._aws.dlm_misses_runs:
+            raise ValueError("DLM isn't stopped. `stop-dlm` does that.")
+        self._aws.dlm_misses_runs = False
+        return "DLM takes its snapshots again. If there was an alert, `pass-time 2h` shows its end."
 
     def add_replica(self) -> str:
         if self._aws.replica:

@@ -11,6 +11,7 @@ import pytest
 from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.shell import blocks
+from playground import WELCOME
 from scene import wrapped
 
 
@@ -112,12 +113,22 @@ def test_the_playground_tells_a_loss_soon_and_once():
     assert re.search("CRITICAL.*volume_missing.*has sent no alert", printed, re.DOTALL), printed
 
 
-def test_the_playground_accepts_a_rebuilt_cluster():
-    typed = (
-        "deploy-stack; rebuild-cluster; etcd-backup audit; etcd-backup accept k8s.mycompany.tld -y; etcd-backup audit"
-    )
-    printed = run("playground.py", typed)
-    assert re.search("CRITICAL.*another Kubernetes.*Accepted the new data.*\nOK: ", printed, re.DOTALL), printed
+@pytest.mark.parametrize("before", ["", "deploy-stack; pass-time 21h"], ids=["at once", "just after the daily run"])
+def test_the_welcome_text_leads_to_the_alert_about_a_missing_snapshot_and_to_its_end(before):
+    stop, start = ("; ".join(step) for step in re.findall(r"(\S+-dlm) .*Then: (.*)", WELCOME))
+    printed = run("playground.py", f"set -e; {before}\n{stop}; echo ---; {start}")
+    missed, ended = printed.split("\n---\n")
+    assert re.search("the stack has sent:.*CRITICAL +k8s.mycompany.tld +snapshot_missing", missed, re.DOTALL), printed
+    resolved = "snapshot_missing of k8s.mycompany.tld is resolved"
+    assert resolved in ended and resolved not in missed, printed
+
+
+def test_the_playground_accepts_each_rebuilt_cluster():
+    rebuild = "rebuild-cluster; etcd-backup audit; etcd-backup accept k8s.mycompany.tld -y; etcd-backup audit"
+    printed = run("playground.py", f"deploy-stack; {rebuild}; {rebuild}; pass-time 1h; etcd-backup audit")
+    _, *rebuilds = printed.split("is a new, empty cluster")
+    story = "CRITICAL.*another Kubernetes.*Accepted the new data.*\nOK: "
+    assert [bool(re.search(story, one, re.DOTALL)) for one in rebuilds] == [True, True], printed
 
 
 def test_the_playground_shows_the_replica():

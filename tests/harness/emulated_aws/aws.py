@@ -167,6 +167,8 @@ class EmulatedAws:
         self.dlm_awaits_start_time = False
         # The error with which DLM stops a policy at each run, as if the organization denied CreateSnapshot.
         self.dlm_error: str | None = None
+        # Whether DLM misses its runs, although the policy stays enabled.
+        self.dlm_misses_runs = False
         # The final states of DLM's next snapshots of a volume: "completed", "pending", "error" or "missing".
         self.planned_snapshots: dict[str, list[str]] = {}
 

@@ -278,7 +278,7 @@ def _plan_run(aws: "EmulatedAws", policy: Policy, after: datetime) -> None:
         return aws.policies.get(policy.id) is policy and policy.modified == modified
 
     def run() -> None:
-        if is_current() and policy.state == "ENABLED":
+        if is_current() and policy.state == "ENABLED" and not aws.dlm_misses_runs:
             _run(aws, policy, due)
 
     def begin() -> None:
