@@ -183,16 +183,19 @@ def test_a_snapshot_without_tags_is_restored_as_the_page_on_errors_says(aws):
     assert re.search(f"Backup .*{snapshot}", run_bash(aws, tag_and_plan.replace("snap-0123456789abcdef0", snapshot)))
 
 
-def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(aws):
+def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(aws, tmp_path, monkeypatch):
+    require("jq")
+    monkeypatch.chdir(tmp_path)
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     [good] = cluster.back_up().values()
     aws.advance(hours=1)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.back_up()
     [backup, *_] = re.findall(r"--backup (\S+)", refusal(ask, aws, cluster, "plan").message)
-    event = json.loads(*blocks("docs/runbooks/errors.md", "BackupDoubtful", "json"))
-    done = aws.restore(aws.invoke("restore", event | {"backup": backup})["next_event"])
-    assert "backup" in event and (done["stage"], done["backup"]["id"]) == ("done", good)
+    [invoke] = blocks("docs/runbooks/errors.md", "BackupDoubtful")
+    printed = run_bash(aws, invoke.replace("snap-0123456789abcdef0", backup))
+    done = aws.restore(json.loads(printed.splitlines()[-1]))
+    assert (done["stage"], done["backup"]["id"]) == ("done", good)
 
 
 def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):

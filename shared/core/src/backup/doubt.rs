@@ -17,7 +17,7 @@ use crate::ids::MAIN;
 use crate::state_store::StateStore;
 
 /// While no cluster is accepted, a backup is compared with those from this time before it. Without a limit, the first
-/// check would accept a cluster that was replaced months ago.
+/// check would accept a cluster that was replaced months ago. After a longer gap, a name counts as used again.
 const COMPARED_WITHIN: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// How far the search for a loss before a backup has got.
@@ -34,15 +34,16 @@ pub enum Doubt {
 impl Backup {
     /// Whether it is of a cluster that is long gone, and a new cluster on blank volumes has the same name.
     ///
-    /// The check and the audit must agree on this, or a loss that the audit has reported could end in "OK".
+    /// If so, the first check doesn't accept that cluster, and the audit reports no loss. They must agree: after a loss
+    /// with no accepted cluster, a later check would accept an empty etcd.
     /// Test: `test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts`.
     pub fn is_from_before_name_reuse(&self, etcd: &Cluster, state_store: &StateStore) -> bool {
         let Some(blank_at) = etcd.created_blank_at() else {
             return false;
         };
-        // With an older control file, etcd-manager starts no new etcd, and waits for a restore.
-        let etcd_created_at = state_store.backup_store(&MAIN.into()).and_then(|store| store.created_at);
-        self.at + COMPARED_WITHIN < blank_at && etcd_created_at.is_none_or(|at| at >= blank_at)
+        // If `etcd-cluster-created` is older than the volumes, etcd-manager starts no new etcd, and waits for a restore.
+        let file_written_at = state_store.backup_store(&MAIN.into()).and_then(|store| store.created_at);
+        self.at + COMPARED_WITHIN < blank_at && file_written_at.is_none_or(|at| at >= blank_at)
     }
 }
 

@@ -72,7 +72,8 @@ impl Warning {
 
     /// Whether this warning of a plan is no longer true when its restore has reached this stage.
     ///
-    /// A drill changes nothing, so what its plan has found stays true. But it has replaced no unfinished restore.
+    /// A drill keeps its plan's warnings, because it changes nothing. It only drops the one about taking over an
+    /// unfinished restore, because a drill never does that.
     pub fn is_outdated_in(&self, stage: Stage, is_drill: bool) -> bool {
         match self {
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
