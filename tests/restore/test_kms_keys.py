@@ -71,6 +71,15 @@ def test_the_key_of_aws_needs_no_permission_to_describe_it(aws):
     assert plan(aws, cluster)["warnings"] == []
 
 
+def test_a_drill_that_has_passed_with_a_key_does_not_say_that_the_key_will_fail(aws):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), volume=ENCRYPTED)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.fail("kms", "DescribeKey", count=99, code="AccessDeniedException", status=400)
+    assert "will probably fail" in plan(aws, cluster)["text"]
+    drill = ask(aws, cluster, "drill")
+    assert (drill["stage"], drill["warnings"]) == ("done", [])
+
+
 def test_nobody_waits_for_a_snapshot_that_was_deleted(aws):
     cluster = small_cluster(aws)
     [older] = aws.ec2.snapshots

@@ -34,8 +34,8 @@ pub enum Doubt {
 impl Backup {
     /// Whether it is of a cluster that is long gone, and a new cluster on blank volumes has the same name.
     ///
-    /// If so, the first check doesn't accept that cluster, and the audit reports no loss. They must agree: after a loss
-    /// with no accepted cluster, a later check would accept an empty etcd.
+    /// If so, the first check doesn't accept that cluster, and the audit reports no loss. With a looser rule, the check
+    /// would accept no cluster after a loss, and a later check would accept an empty etcd.
     /// Test: `test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts`.
     pub fn is_from_before_name_reuse(&self, etcd: &Cluster, state_store: &StateStore) -> bool {
         let Some(blank_at) = etcd.created_blank_at() else {

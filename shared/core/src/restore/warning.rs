@@ -72,16 +72,16 @@ impl Warning {
 
     /// Whether this warning of a plan is no longer true when its restore has reached this stage.
     ///
-    /// A drill keeps its plan's warnings, because it changes nothing. It only drops the one about taking over an
-    /// unfinished restore, because a drill never does that.
+    /// A drill keeps the warnings about its backup, because it doesn't change the cluster. But it never takes over an
+    /// unfinished restore, and if it has passed, the KMS key works.
     pub fn is_outdated_in(&self, stage: Stage, is_drill: bool) -> bool {
         match self {
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
             Self::Backup(
                 BackupWarning::OtherCluster { .. }
                 | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
-            )
-            | Self::KeyUnusable(..) => stage == Stage::Done && !is_drill,
+            ) => stage == Stage::Done && !is_drill,
+            Self::KeyUnusable(..) => stage == Stage::Done,
             _ => false,
         }
     }
