@@ -135,7 +135,7 @@ class Playground:
         self._aws.dlm_misses_runs = True
         return (
             f"{note}DLM now misses its runs without an error, until `start-dlm`. To see the alert about the missing "
-            "daily snapshot, run `pass-time 26h`. It comes twice: as news, and in the daily list."
+            "daily snapshot, run `pass-time 26h`. It may come twice: as news, and in the daily list."
         )
 
     def start_dlm(self) -> str:
