@@ -77,3 +77,18 @@ def test_a_disabled_key_allows_a_listing_but_no_block_and_no_volume(aws):
     assert volume["State"] == "creating"
     aws.advance(seconds=10)
     assert volume["VolumeId"] not in aws.ec2.volumes
+
+
+def test_encryption_by_default_gives_one_key_to_all_that_is_new(aws):
+    ec2, zone = aws.boto("ec2"), {"AvailabilityZone": "eu-west-2a"}
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    aws.encrypts_by_default = True
+    [of_old_volume] = cluster.back_up().values()
+    assert not aws.ec2.snapshots[of_old_volume].encrypted
+
+    copy = ec2.copy_snapshot(SourceRegion=aws.region, SourceSnapshotId=of_old_volume)["SnapshotId"]
+    aws.advance(minutes=10)
+    new = ec2.describe_snapshots(SnapshotIds=[copy, start(aws)])["Snapshots"]
+    new += [ec2.create_volume(SnapshotId=of_old_volume, **zone), ec2.create_volume(Size=1, Encrypted=False, **zone)]
+    key = aws.boto("kms").describe_key(KeyId="alias/aws/ebs")["KeyMetadata"]["Arn"]
+    assert [(one["Encrypted"], one.get("KmsKeyId")) for one in new] == [(True, key)] * 4

@@ -25,13 +25,12 @@ from moto.ec2.models.elastic_block_store import Snapshot
 from moto.ec2.utils import random_snapshot_id
 
 from .call import Answer, AwsError, Call
-from .kms import key_state
+from .kms import key_for_ebs, key_state
 
 if TYPE_CHECKING:
     from .aws import EmulatedAws
 
 BLOCK_BYTES = 512 * 1024
-DEFAULT_KEY = "arn:aws:kms:eu-west-2:123456789012:key/default"
 # The API server's stamp in the managedFields of a Lease: the API version, and the seconds as a varint of 5 bytes.
 _RENEWED = re.compile(rb"(\x12\x06Update\x1a\x16coordination\.k8s\.io/v1\".\x08).{5}", re.DOTALL)
 
@@ -112,8 +111,7 @@ def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
         raise AwsError("ValidationException", "KmsKeyArn requires Encrypted.")
     _use_key(aws, parameters.get("KmsKeyArn"))
     volume = SimpleNamespace(id="vol-ffffffff", size=parameters["VolumeSize"])
-    is_encrypted = parameters.get("Encrypted") or aws.encrypts_by_default
-    key = parameters.get("KmsKeyArn") or (DEFAULT_KEY if is_encrypted else None)
+    key = key_for_ebs(aws, parameters.get("KmsKeyArn"), parameters.get("Encrypted"))
     snapshot = Snapshot(
         aws.ec2, random_snapshot_id(), volume, parameters.get("Description", ""), encrypted=bool(key), kms_key_id=key
     )

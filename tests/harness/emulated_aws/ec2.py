@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from .call import AwsError, Call
-from .kms import key_state
+from .kms import key_for_ebs, key_state
 
 if TYPE_CHECKING:
     from .aws import EmulatedAws
@@ -228,7 +228,8 @@ def create_snapshot(aws: "EmulatedAws", call: Call) -> Item:
 def copy_snapshot(aws: "EmulatedAws", call: Call) -> Item:
     """Copies within the Region. A copy has no volume, and only the tags of the call (copy_controls_contract.json)."""
     source = aws.ec2.snapshots[call.parameters["SourceSnapshotId"]]
-    copy = aws.ec2.copy_snapshot(source.id, aws.region, "", source.kms_key_id)
+    copy = aws.ec2.copy_snapshot(source.id, aws.region, "", key_for_ebs(aws, source.kms_key_id))
+    copy.encrypted = bool(copy.kms_key_id)
     copy.volume = SimpleNamespace(id="vol-ffffffff", size=source.volume_size)
     copy.image, copy.live_until, copy.is_copy, copy.status = source.image, source.live_until, True, "pending"
     aws.ec2.tags[copy.id].update(_tags_to_create(call.parameters))

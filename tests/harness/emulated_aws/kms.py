@@ -32,6 +32,19 @@ def key_state(aws: "EmulatedAws", arn: str | None) -> str:
     return key["KeyState"] if key else aws.key_states.get(arn, "Enabled")
 
 
+def default_key(aws: "EmulatedAws") -> str:
+    """The ARN of `aws/ebs`. moto also gives it to a volume that names no key."""
+    return kms_backends[aws.account][aws.region].describe_key("alias/aws/ebs").arn
+
+
+def key_for_ebs(aws: "EmulatedAws", key: str | None, is_encrypted: bool | None = None) -> str | None:
+    """The key of a snapshot that is written or copied. None if it isn't encrypted.
+
+    With encryption by default, it is encrypted whatever its source is (EBS user guide, "Encryption outcomes").
+    """
+    return key or (default_key(aws) if is_encrypted or aws.encrypts_by_default else None)
+
+
 def describe_key(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     name = call.parameters["KeyId"]
     if key := find_key(aws, name):

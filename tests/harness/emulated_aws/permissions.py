@@ -16,7 +16,7 @@ from moto.s3.models import FakeKey
 from .call import AwsError, Call
 from .ebs import key_not_found
 from .invoke import function_arn
-from .kms import find_key
+from .kms import default_key, find_key
 from .s3 import bucket_of
 
 if TYPE_CHECKING:
@@ -285,7 +285,8 @@ def _needs_of_keys(aws: "EmulatedAws", call: Call) -> list[Need]:
         Need(f"kms:{action}", key, context | (grant if action == "CreateGrant" else {}))
         for key, actions in uses
         for action in actions.split()
-        if key
+        # The policy of AWS's own key allows all of this to the whole account.
+        if key and key != default_key(aws)
     ]
 
 
