@@ -78,6 +78,16 @@ class Cluster:
         if size == 0:
             self._aws.boto("ec2").terminate_instances(InstanceIds=nodes)
 
+    def delete_groups(self, members: str) -> None:
+        """`kops delete instancegroup` for members such as `bc`. Their volumes stay, detached and with their tags."""
+        for name in self.groups:
+            if name.partition(".")[0][-1] in members:
+                group = self._aws.autoscaling.autoscaling_groups.pop(name)
+                ec2 = self._aws.boto("ec2")
+                ec2.terminate_instances(InstanceIds=[member.instance.id for member in group.instance_states])
+                ec2.delete_launch_template(LaunchTemplateName=name)
+        self._aws.advance(minutes=3)
+
     def findable(self) -> dict[str, list[str]]:
         """All volumes that control-plane nodes find now, by member."""
         found = self._aws.findable()
@@ -374,9 +384,13 @@ def _configuration(
     zones: tuple[str, ...] = ("a", "b", "c"),
     volume: dict[str, Any] | None = None,
     region: str = EmulatedAws.region,
+    members: str = "",
 ) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    """The volumes and groups that this version of kops creates. `volume` changes the etcd volumes."""
-    letters = "abcde"[:control_plane_nodes]
+    """The volumes and groups that this version of kops creates. `volume` changes the etcd volumes.
+
+    `members` has a letter for each member, such as `abd`, instead of a number of nodes.
+    """
+    letters = members or "abcde"[:control_plane_nodes]
     zone_of = {letter: region + zones[index % len(zones)] for index, letter in enumerate(letters)}
     common = kops_tags(name, kops)
     volumes = [

@@ -8,6 +8,7 @@ use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::Error;
+use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::state_store::Files;
 use etcd_backup_records::{ALERTS, Records, RecordsError};
 use serde::Deserialize;
@@ -137,8 +138,9 @@ fn end_of(context: &Context, results: &Results, incident: &Incident) -> Option<E
         _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
         Some(cluster) => {
             let is_restorable = results.verdicts[name].is_restorable() == Some(true);
-            let has_doubt =
-                !unchecked::of_cluster(context, results, cluster).is_empty() || state_store_may_hide(cluster, incident);
+            let has_doubt = !unchecked::of_cluster(context, results, cluster).is_empty()
+                || state_store_may_hide(cluster, incident)
+                || removal_may_hide(context, cluster, incident);
             (is_account_ok && is_restorable && cluster.is_running() && !has_critical && !has_doubt)
                 .then_some(End::Resolved)
         }
@@ -162,4 +164,14 @@ fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
     };
     let is_unreadable = matches!(store.files(), Files::Unknown(Some(_)));
     store.errors().any(|error| error.is_transient) || is_unreadable && incident.findings.keys().any(needs_state_store)
+}
+
+/// Whether an outage may only seem to be over, because the members that are down were removed from kops's spec.
+///
+/// Only a new backup of kops shows that etcd has a quorum without them.
+/// Test: `test_an_outage_is_not_resolved_because_the_spec_shrinks`.
+fn removal_may_hide(context: &Context, cluster: &AuditedCluster, incident: &Incident) -> bool {
+    let newest = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(context.now));
+    cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
+        && newest.is_none_or(|backup| backup.at < incident.since)
 }

@@ -141,6 +141,11 @@ impl Health {
         self.etcd_clusters().flat_map(|etcd_cluster| self.members(etcd_cluster))
     }
 
+    /// Whether the member of an existing volume no longer counts, because kops has removed it.
+    pub fn is_removed(&self, key: &MemberKey) -> bool {
+        self.etcd_clusters.get(&key.etcd_cluster).is_some_and(|members| members.iter().all(|one| one.key != *key))
+    }
+
     /// Whether most members of an etcd cluster have an attached volume with data.
     pub fn has_quorum(&self, etcd_cluster: &EtcdClusterName) -> bool {
         are_quorum(self.members(etcd_cluster), |member| member.fault.is_none())
@@ -235,7 +240,9 @@ impl<'a> Observation<'a> {
         if let Some(volume) = self.volumes.iter().find(|volume| self.is_unexplained(volume)) {
             return ClusterState::Unknown(Uncertainty::Untagged(volume.id.clone()));
         }
-        if main.iter().all(|member| member.volume.is_none()) {
+        // A lost cluster is restored without a question, but a left-over volume may have newer data than any backup.
+        let has_left_over = self.etcd.volumes_of_main().any(|volume| self.is_left_over(volume));
+        if main.iter().all(|member| member.volume.is_none()) && !has_left_over {
             let deletion = Deletion { files: self.state_store.files(), has_backup: !self.backups.all.is_empty() };
             return if self.has_groups { ClusterState::Lost } else { ClusterState::Deleted(deletion.into()) };
         }
@@ -263,7 +270,12 @@ impl<'a> Observation<'a> {
         // etcd has never run on a volume that still has the tag of its restore.
         volumes.values_mut().for_each(|own| own.retain(|volume| !volume.tags.contains_key(RESTORE)));
         let all = volumes.values().flatten().copied().collect_vec();
-        for key in self.member_keys(etcd_cluster, &all) {
+        let current = all.iter().copied().filter(|volume| !self.is_left_over(volume)).collect_vec();
+        let named = self.member_keys(etcd_cluster, &current);
+        // If only the spec has shrunk, the current volumes still name the removed members, and etcd still needs them.
+        let is_only_left_over = |own: &[&Volume]| !own.is_empty() && own.iter().all(|one| self.is_left_over(one));
+        volumes.retain(|key, own| named.contains(key) || !is_only_left_over(own));
+        for key in named {
             volumes.entry(key).or_default();
         }
         let member = |(key, own): (MemberKey, Vec<&Volume>)| {
@@ -281,6 +293,18 @@ impl<'a> Observation<'a> {
             }
         };
         volumes.into_iter().map(member).collect()
+    }
+
+    /// Whether kops has left a volume behind, detached and with its old tags, when it removed the volume's member.
+    ///
+    /// Such volumes would look like a lost quorum for ever, and would hide a loss. A spec that has none of the members
+    /// in the tag may be of another cluster. Test: `a_removed_member_does_not_count`.
+    fn is_left_over(&self, volume: &Volume) -> bool {
+        let (Some(spec), Some(Ok(tag))) = (&self.state_store.spec, Membership::of(&volume.tags)) else {
+            return false;
+        };
+        let is_in_spec = |key| spec.member(key).is_some();
+        volume.attachment.is_none() && !is_in_spec(&tag.key) && tag.all_members.iter().any(is_in_spec)
     }
 
     /// The members that the tags of these volumes name. Without such tags, kops's spec or the snapshots name them.

@@ -1,6 +1,6 @@
 //! What the newest backups show of the running etcd.
 
-use etcd_backup_core::advice::advice;
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{BackupError, BackupMetadata, Verification};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::format::{sanitize, utc};
@@ -105,19 +105,34 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
     if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
         return None;
     }
-    let message = format!(
+    let message = advice!(
         "{} of {} is cut off from the other members: its snapshot from {} has data from {}.",
         own.key,
         cluster.name,
         utc(own.at),
         utc(own.metadata.data_at)
     );
+    if cluster.health.is_removed(own.key) {
+        let message = message.and("kops's spec no longer has this member.");
+        return Some(Finding::warning(Kind::EtcdWarning, message, after_removal(context, cluster, own.key)));
+    }
     let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
         None => "Find out why no control-plane node has attached its volume.".into(),
         Some(attachment) => advice!("Replace its control-plane node. This deletes no volume:")
             .command(context.shell.terminate([&attachment.instance])),
     };
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
+}
+
+/// What to do with the volumes that a removed member has left in all etcd clusters.
+fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey) -> Advice {
+    if !cluster.is_running() || cluster.is_silent(&MAIN.into(), context.now) {
+        return "Keep its volumes as they are until kops makes backups again, because the quorum may need them.".into();
+    }
+    let own = cluster.etcd.volumes.iter().filter(|(key, _)| key.member == removed.member);
+    let left_over = own.filter(|(key, _)| cluster.health.is_removed(key)).flat_map(|(_, volumes)| volumes);
+    advice!("Remove the tags of its volumes. This deletes no data:")
+        .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
 }
 
 /// Finds out whether a member's copy of the data is faulty, or lacks changes.
@@ -129,6 +144,10 @@ fn wrong_data(
     newest: &[Read],
 ) -> Option<Finding> {
     let key = own.key;
+    // A removed member gets no more changes, and needs no repair.
+    if cluster.health.is_removed(key) {
+        return None;
+    }
     let name = &cluster.name;
     let at = utc(own.at);
     let message = if let Some(fault) = own.metadata.fault {
@@ -145,9 +164,9 @@ fn wrong_data(
         )
     };
     let is_sound = |read: &&Read| read.metadata.fault.is_none() && !all.iter().any(|other| read.is_behind(other));
-    let members = cluster.etcd.members[&key.etcd_cluster].len();
+    let sound = newest.iter().filter(is_sound).filter(|read| !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
-    if !is_quorum(newest.iter().filter(is_sound).count(), members) {
+    if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
         let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
             .command(context.shell.plan(name));
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause("data"));

@@ -186,6 +186,38 @@ fn the_spec_only_names_the_members_if_no_volume_does() {
     assert_eq!(members(&[]), "main/a main/b main/c");
 }
 
+/// Each volume is its etcd tag. With a `-` before it, it is detached.
+#[test]
+fn a_removed_member_does_not_count() {
+    for (in_spec, tags, members, state) in [
+        ("a", "a/a -b/a,b,c -c/a,b,c", "a", "in_use"),
+        ("a", "-a/a -b/a,b,c -c/a,b,c", "a", "no_quorum"),
+        ("a", "-b/a,b,c", "a", "no_quorum"),
+        ("abd", "a/a,b,d -c/a,b,c d/a,b,d", "abd", "in_use"),
+        // Another volume still names the member.
+        ("a", "a/a,b,c -b/a,b,c -c/a,b,c", "abc", "no_quorum"),
+        ("a", "a/a b/a,b,c -c/a,b,c", "abc", "in_use"),
+        // The spec has grown again, is of another cluster, or is missing.
+        ("abc", "a/a -b/a,b,c -c/a,b,c", "abc", "no_quorum"),
+        ("x", "-a/a,b,c -b/a,b,c -c/a,b,c", "abc", "no_quorum"),
+        ("", "a/a -b/a,b,c -c/a,b,c", "abc", "no_quorum"),
+    ] {
+        let names = in_spec.chars().map(|name| json!({"name": name})).collect_vec();
+        let file = json!({"spec": {"etcdClusters": [{"name": "main", "etcdMembers": names}]}});
+        let spec = (!in_spec.is_empty()).then(|| Spec::parse(&file.to_string()).unwrap());
+        let volumes = tags.split(' ').map(|tag| {
+            let tags = [("KubernetesCluster", "k8s"), ("k8s.io/etcd/main", tag.trim_start_matches('-'))];
+            let mut volume = attached(tag, tags.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
+            volume.attachment.take_if(|_| tag.starts_with('-'));
+            volume
+        });
+        let store = StateStore { spec, ..StateStore::default() };
+        let health = health_with(&volumes.collect_vec(), &Backups::default(), &store);
+        assert_eq!(health.all_members().map(|member| &member.key.member).join(""), members, "{in_spec}: {tags}");
+        assert_eq!(json!(health.state().name()), state, "{in_spec}: {tags}");
+    }
+}
+
 #[test]
 fn the_text_names_each_member_that_is_down() {
     insta::assert_snapshot!(state("U d -").text(), @"The cluster is down, because etcd has lost its quorum: main/b has a volume that isn't attached, main/c has no volume.");

@@ -1,0 +1,196 @@
+"""kops leaves the volumes of removed members behind. They are no outage, and they hide none."""
+
+import json
+
+import pytest
+import yaml
+
+from harness.copies import Backups, Data
+from harness.invariants import assert_runs_on, run_commands, volumes_of
+from harness.restore_helpers import apply, ask, changes, refusal
+from harness.shell import blocks, run_bash
+from harness.stack import STORE
+
+NAME = "k8s.mycompany.tld"
+DOWN = f"CRITICAL: etcd is down for {NAME}"
+LOST = f"CRITICAL: volume missing for {NAME}"
+STOPPED = f"CRITICAL: backups stopped for {NAME}"
+REMOVED = "kops's spec no longer has this member"
+
+
+def running(stack, nodes=3):
+    cluster = stack.add_cluster(control_plane_nodes=nodes)
+    cluster.write_spec(STORE)
+    cluster.back_up()
+    assert stack.run(minutes=30) == []
+    return cluster
+
+
+@pytest.fixture
+def cluster(stack):
+    return running(stack)
+
+
+def shrink(cluster, members="a"):
+    cluster.delete_groups("".join({*"abcde"} - {*members}))
+    cluster.update_by_kops(members=members)
+    cluster.write_spec(STORE)
+
+
+def edit_spec(aws, cluster, **fields):
+    """Changes each etcd cluster in the spec, and nothing in EC2."""
+    s3, file = aws.boto("s3"), cluster.file_in(STORE, "cluster-completed.spec")
+    spec = yaml.safe_load(s3.get_object(**file)["Body"])
+    for etcd in spec["spec"]["etcdClusters"]:
+        etcd |= fields
+    s3.put_object(**file, Body=yaml.safe_dump(spec))
+
+
+def audit(aws):
+    """The text of an audit with a fresh check."""
+    return json.loads(aws.command("audit", "-o", "json").stdout)["text"]
+
+
+def two_hours_later(aws, cluster):
+    aws.advance(hours=2)
+    cluster.back_up()
+    cluster.back_up_by_kops(STORE)
+
+
+@pytest.mark.parametrize(("lost", "subject"), [("nodes", DOWN), ("volumes", LOST)])
+def test_members_still_count_if_only_the_spec_has_shrunk(aws, stack, cluster, lost, subject):
+    edit_spec(aws, cluster, etcdMembers=[{"name": "a"}])
+    stack.working.clear()
+    if lost == "nodes":
+        cluster.delete_groups("bc")
+    else:
+        cluster.lose_volumes("main/b", "main/c")
+    assert stack.run(minutes=30) == [subject]
+
+
+def test_after_shrinking_an_outage_pages_and_is_resolved(aws, stack, cluster):
+    shrink(cluster)
+    assert stack.run(minutes=30) == []
+    aws.zones_without_capacity = {"eu-west-2a"}
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    assert stack.run(minutes=30) == [DOWN]
+    aws.zones_without_capacity = set()
+    assert stack.run(minutes=30) == [f"RESOLVED: etcd is down for {NAME}"]
+
+
+@pytest.mark.parametrize(("nodes", "members"), [(5, "abc"), (3, "abd")])
+def test_of_three_members_that_are_left_only_two_lost_ones_need_a_restore(aws, stack, nodes, members):
+    cluster = running(stack, nodes)
+    # The node of d must not attach the volume of c.
+    cluster.update_by_kops(members=members, zones=("a", "b", "c" if "c" in members else "a"))
+    shrink(cluster, members)
+    cluster.back_up()
+    assert audit(aws) and stack.run(minutes=30) == [] and stack.text.startswith("OK")
+    cluster.lose_volumes("main/a")
+    assert stack.run(minutes=30) == [LOST] and "so don't restore" in stack.text
+    cluster.lose_volumes("main/b")
+    assert stack.run(minutes=30) == [LOST] and "Restore the cluster." in stack.text
+
+
+@pytest.mark.usefixtures("restore_rules")
+def test_after_a_loss_the_audit_says_to_restore_but_the_name_alone_only_plans(aws, stack, cluster):
+    shrink(cluster)
+    cluster.lose_volumes("main/a", "events/a")
+    assert stack.run(minutes=30) == [LOST] and "Restore the cluster." in stack.text
+    calls = len(aws.calls)
+    planned = aws.invoke("restore", {"cluster": NAME})
+    assert (planned["stage"], planned["cluster_state"], changes(aws, calls)) == ("planned", "no_quorum", [])
+    assert_runs_on(aws, cluster, volumes_of(apply(aws, planned)))
+    assert cluster.members == ["events/a", "main/a"]
+    assert stack.run(minutes=30) == [f"RESOLVED: volume missing for {NAME}"]
+
+
+def test_a_cluster_with_a_left_over_volume_is_not_deleted(aws, cluster):
+    shrink(cluster)
+    cluster.delete_groups("a")
+    cluster.lose_volumes("main/a", "events/a")
+    assert "lost its quorum: main/a has no volume." in refusal(ask, aws, cluster, "accept").message
+
+
+def test_shrinking_that_costs_the_quorum_pages_when_the_backups_stop(stack, cluster):
+    stack.working.clear()
+    shrink(cluster)
+    assert stack.run(minutes=75) == [STOPPED]
+    assert stack.run(hours=1) == []
+
+
+@pytest.mark.parametrize("interval_minutes", [15, 30])
+def test_an_outage_is_not_resolved_because_the_spec_shrinks(aws, stack, cluster, interval_minutes):
+    stack.working.clear()
+    cluster.delete_groups("bc")
+    assert stack.run(minutes=30) == [DOWN]
+    shrink(cluster)
+    edit_spec(aws, cluster, manager={"backupInterval": f"{interval_minutes}m0s"})
+    assert stack.run(hours=2) == [STOPPED]
+
+    # The page on backups_stopped says to bring the members back.
+    volumes = cluster.volumes
+    cluster.update_by_kops(members="abc")
+    cluster.write_spec(STORE)
+    stack.working.append(cluster)
+    assert stack.run(minutes=45) == [f"RESOLVED: 2 findings for {NAME}"]
+    assert_runs_on(aws, cluster, volumes)
+
+
+def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(aws, cluster):
+    shrink(cluster)
+    two_hours_later(aws, cluster)
+    aws.advance(hours=1)
+    silent = audit(aws)
+    assert silent.count(REMOVED) == 2 and "delete-tags" not in silent
+
+    cluster.back_up_by_kops(STORE)
+    text = audit(aws)
+    assert text.startswith("WARNING") and text.count(REMOVED) == 2
+    run_commands(aws, text, "aws ec2 delete-tags")
+    assert cluster.members == ["events/a", "main/a"] and audit(aws).startswith("OK")
+
+
+def test_the_tags_stay_while_the_cluster_is_parked(aws, cluster):
+    shrink(cluster)
+    two_hours_later(aws, cluster)
+    cluster.scale_groups(0)
+    aws.advance(minutes=3)
+    text = audit(aws)
+    assert text.startswith("WARNING") and REMOVED in text and "delete-tags" not in text
+
+
+def test_the_tags_stay_while_another_volume_names_the_member(aws, cluster):
+    edit_spec(aws, cluster, etcdMembers=[{"name": "a"}])
+    cluster.delete_groups("c")
+    two_hours_later(aws, cluster)
+    text = audit(aws)
+    assert "is cut off" in text and "delete-tags" not in text
+
+
+def test_a_removed_member_that_lacks_changes_is_no_reason_to_restore(aws, stack, tmp_path):
+    backups = Backups(aws, tmp_path)
+    old = Data(1000, aws.now)
+    shrink(backups.cluster)
+    backups.by_kops(new := Data(2000, aws.now))
+    for member, data in {"a": new, "b": old, "c": old}.items():
+        backups.snapshot(member, data)
+    assert audit(aws).startswith("OK")
+
+
+@pytest.mark.parametrize("spec", ["missing", "invalid", "no state store"])
+def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, stack, cluster, spec):
+    shrink(cluster)
+    s3, file = aws.boto("s3"), cluster.file_in(STORE, "cluster-completed.spec")
+    if spec == "missing":
+        s3.delete_object(**file)
+    elif spec == "invalid":
+        s3.put_object(**file, Body="[")
+    else:
+        del aws.settings["STATE_STORE"]
+    assert stack.run(minutes=30) == [DOWN]
+
+    [untag] = blocks("docs/runbooks/alerts.md", "etcd_warning")
+    for member in cluster.volumes.keys() - cluster.attached().keys():
+        run_bash(aws, untag.replace("vol-0123456789abcdef0", cluster.volumes[member]))
+    assert stack.run(minutes=30) == [f"RESOLVED: etcd is down for {NAME}"]
