@@ -94,6 +94,11 @@ pub fn by_member<'a>(
     found
 }
 
+/// Whether a kops cluster may lack this etcd cluster, or get it later, like that of Cilium.
+pub fn is_optional(etcd_cluster: &EtcdClusterName) -> bool {
+    !ALWAYS.contains(&etcd_cluster.as_str())
+}
+
 /// Whether `count` of an etcd cluster's `members` are a quorum: more than half.
 pub fn is_quorum(count: usize, members: usize) -> bool {
     count * 2 > members

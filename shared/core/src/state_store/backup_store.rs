@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
-use crate::cluster::CLOCK_SKEW_MAX;
+use crate::cluster::{CLOCK_SKEW_MAX, is_optional};
 use crate::format::sanitize;
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
 use crate::shell::{Shell, ShellCommand};
@@ -207,6 +207,12 @@ impl BackupStoreProblem {
                 // An old cluster whose backups have expired looks the same as a new one.
                 let write = if self.newest_backup.is_some() {
                     "Write the file at once:"
+                } else if is_optional(&self.etcd_cluster) {
+                    &format!(
+                        "If you have just added the etcd cluster {0}, don't write the file, because its etcd would \
+                         then never start. Do the rolling update instead. If {0} has run before, write it at once:",
+                        self.etcd_cluster
+                    )
                 } else {
                     "Write the file at once, unless this is a new cluster that has never run. With the file, its etcd \
                      would never start, so read /var/log/etcd.log on a control-plane node instead. If the cluster has \
