@@ -78,6 +78,17 @@ def test_a_restore_ends_although_a_stray_snapshot_names_another_etcd_cluster(aws
     assert_runs_on(aws, cluster, {"main/a": volumes_of(answer)["main/a"]})
 
 
+def test_nodes_that_run_but_attach_nothing_are_no_reason_to_delete_a_volume(aws):
+    cluster = aws.cluster(control_plane_nodes=1)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.nodes_look_seconds = 24 * 3600
+    answer = aws.plan_and_restore({"cluster": cluster.name})
+    unattached = [warning for warning in answer["warnings"] if "has attached the volume" in warning]
+    assert cluster.control_plane_nodes and len(unattached) == 2
+    for warning in unattached:
+        assert "autoscaling group" in warning and warning.endswith("\njournalctl -u kops-configuration")
+
+
 def test_a_plan_for_a_new_cluster_names_the_copies_from_another_region(aws, cluster):
     [original] = cluster.back_up().values()
     tags = [{"ResourceType": "snapshot", "Tags": tag_list(aws.ec2.tags[original])}]

@@ -224,6 +224,20 @@ def test_after_cancel_the_same_backup_is_offered_again(aws, cluster, option):
         assert planned["backup"] == stopped["backup"]
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+def test_the_options_of_a_cancelled_restore_are_offered_for_a_day(aws, cluster, is_down):
+    options = {"at": f"{aws.now:%FT%TZ}"}
+    aws.advance(hours=1)
+    cluster.back_up()
+    if is_down:
+        cluster.lose_volumes()
+    stopped_at(aws, cluster, "creating_volumes", **options)
+    for hours, action, offered in [(0, "cancel", options), (23, "status", options), (1, "status", {})]:
+        aws.advance(hours=hours)
+        [step] = ask(aws, cluster, action)["next_steps"]
+        assert re.findall(r"--(at) (\S+)", step) == [*offered.items()] and "--dry-run" in step
+
+
 def test_cancel_is_refused_while_control_plane_nodes_are_replaced(aws, cluster):
     assert refusal(ask, aws, cluster, "cancel").type == "RestoreNotFound"
     event = event_to_apply(ask(aws, cluster, "plan"))

@@ -379,6 +379,18 @@ def test_encryption_by_default_is_used(aws):
     assert all(aws.ec2.volumes[id].encrypted for id in volumes_of(answer).values())
 
 
+@pytest.mark.parametrize(
+    ("was_encrypted", "in_spec", "warnings"), [(False, False, 1), (False, True, 1), (True, True, 0)]
+)
+def test_a_restore_warns_once_if_the_account_has_encrypted_its_volumes(aws, was_encrypted, in_spec, warnings):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), volume={"encrypted": was_encrypted})
+    store = aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    cluster.write_spec(store, encryptedVolume=in_spec)
+    aws.encrypts_by_default = True
+    answer = aws.plan_and_restore({"cluster": cluster.name})
+    assert len(answer["warnings"]) == answer["text"].count("Terraform would destroy them") == warnings
+
+
 def test_another_key_helps_if_that_of_the_old_volumes_is_gone(aws):
     """The newest good backup is one of kops's own, because no snapshot can be read any more."""
     cluster = aws.cluster(control_plane_nodes=1, volume={"encrypted": True, "kms_key_id": "key-1"})

@@ -9,8 +9,8 @@ use crate::format::is_control;
 use crate::ids::{ClusterName, InstanceId, RestoreId, VolumeId};
 
 /// The programs with which a [`ShellCommand`] may begin.
-const PROGRAMS: [&str; 10] =
-    ["aws", "echo", "etcd-backup", "eval", "jq", "kops", "kubectl", "printf", "sleep", "terraform"];
+const PROGRAMS: [&str; 11] =
+    ["aws", "echo", "etcd-backup", "eval", "journalctl", "jq", "kops", "kubectl", "printf", "sleep", "terraform"];
 
 /// Whether a line of a message is a [`ShellCommand`]. A sentence may begin with a program, too, but has punctuation.
 ///

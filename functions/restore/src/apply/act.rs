@@ -233,6 +233,12 @@ fn finish(restore: &mut Restore, inventory: &Inventory) {
         let zone = restore.plan.members[&key].zone.clone();
         restore.warnings.push(Warning::NotAttached(key, zone));
     }
+    // A plan doesn't know whether the account encrypts all new volumes by default.
+    let is_encrypted = |key| restore.new_volume(key).and_then(|id| inventory.volume(id)?.encryption.as_ref()).is_some();
+    let by_default = restore.plan.new_volumes().filter(|(key, new)| new.encryption.is_none() && is_encrypted(key));
+    let keys = Vec::from_iter(by_default.map(|(key, _)| key.clone()));
+    let warning = (!keys.is_empty()).then_some(Warning::EncryptionDiffers(keys));
+    restore.warnings.extend(warning.filter(|warning| !restore.plan.warnings.contains(warning)));
     restore.begin_stage(Stage::Done, Timestamp::now());
 }
 

@@ -9,7 +9,11 @@ use etcd_backup_core::restore::{Action, Drift, Event, IDLE_MAX, MovedVolume, Pla
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+
+/// For this time after its start, a cancelled restore is offered again with its options. The newest backup may have the
+/// state that the person wanted to leave. But after a later loss, an old `--at` would discard weeks of changes.
+const OFFERED_AGAIN_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 
 /// A sentence, and the command that applies a plan or resumes a restore, unless the caller is about to do that.
 fn offer_to_apply(sentence: &str, command: ShellCommand, shell: &Shell) -> Advice {
@@ -43,7 +47,8 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     if let Some(ClusterState::Deleted(deletion)) = state {
         return vec![after_deletion(deletion, &restore.plan, shell)];
     }
-    let new_plan = shell.plan(restore.plan.cluster());
+    let keeps_options = restore.stage == Stage::Cancelled && now < restore.started_at + OFFERED_AGAIN_WITHIN;
+    let new_plan = if keeps_options { restore.plan.event.command(shell) } else { shell.plan(restore.plan.cluster()) };
     let is_in_use = state.is_some_and(|state| restore.is_in_use(state));
     let needs_restore = match state {
         Some(ClusterState::Lost | ClusterState::BetweenVolumes { .. }) => true,
@@ -73,9 +78,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         Stage::Done => after_restore(restore, shell),
         Stage::Cancelled if is_in_use => after_restore(restore, shell),
         Stage::Cancelled => {
-            // The newest backup may have the state that the person wanted to leave.
-            let same_plan = restore.plan.event.command(shell);
-            vec![advice!("If you still want to restore the cluster, make a new plan:").command(same_plan)]
+            vec![advice!("If you still want to restore the cluster, make a new plan:").command(new_plan)]
         }
         Stage::Replaced => Vec::new(),
         _ if restore.cancelled.is_some() => Vec::new(),
@@ -238,5 +241,8 @@ fn terraform_step(restore: &Restore) -> Advice {
         }
         step = step.command(command);
     }
-    step
+    step.then(
+        "If kops's Terraform is a module, put module.NAME. before each address. Never apply a Terraform plan that \
+         replaces an etcd volume, because that destroys the restored data.",
+    )
 }

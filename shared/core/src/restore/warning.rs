@@ -10,6 +10,7 @@ use super::event::Event;
 use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, NoReplay, Unusable};
+use crate::cluster::is_optional;
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
 use crate::format::{list, reported, sanitize, to_the_second};
@@ -162,8 +163,9 @@ impl Warning {
                 advice!("The etcd cluster {name} keeps its volumes, because it is unknown how kops sets it up.")
             }
             Self::EncryptionDiffers(keys) => advice!(
-                "The new volumes of {} aren't encrypted as kops's spec says, so kops update cluster would fail. After \
-                 the restore, correct encryptedVolume and kmsKeyId of these etcd members.",
+                "The new volumes of {} aren't encrypted as kops's spec says, so kops update cluster would fail, and \
+                 Terraform would destroy them. After the restore, first correct encryptedVolume and kmsKeyId of these \
+                 etcd members in the spec.",
                 list(keys)
             )
             .topic("kms"),
@@ -209,11 +211,13 @@ impl Warning {
                     .option("--tag-specifications", cluster_tag_specification(cluster)),
             ),
             Self::NotAttached(key, zone) => advice!(
-                "No control-plane node has attached the volume of {key} in {zone}. Find out why its autoscaling group \
-                 doesn't launch one:"
+                "No control-plane node has attached the volume of {key} in {zone}. If no node runs there, find out \
+                 why its autoscaling group doesn't launch one:"
             )
             .command(shell.scaling_activities())
-            .then((!key.is_main()).then(|| {
+            .then("If a node runs, nodeup may have failed to set it up. Read the log on that node:")
+            .command(ShellCommand::new("journalctl -u kops-configuration"))
+            .then(is_optional(&key.etcd_cluster).then(|| {
                 format!("If the cluster has no etcd cluster {}, delete that volume instead.", key.etcd_cluster)
             })),
             Self::NoBackupByKops(names) => advice!(
