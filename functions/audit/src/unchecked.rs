@@ -127,6 +127,14 @@ pub fn notes(context: &Context) -> Vec<String> {
     if settings.state_stores.is_empty() {
         notes.push(state_store::Unchecked::StateStore.to_string());
     }
+    let without_drill = context.clusters.values().filter(|cluster| cluster.last_drill().is_none()).collect_vec();
+    if settings.is_local() && !without_drill.is_empty() {
+        notes.push(format!(
+            "The verdict on {} is about your own credentials. Only {} shows whether they may write the data.",
+            short_list(without_drill.iter().map(|cluster| &cluster.name), NAMED_MAX),
+            ShellCommand::new("etcd-backup drill").flag("--local", context.shell.is_local)
+        ));
+    }
     let off = context.off.iter();
     notes.extend(off.map(|name| format!("{name} is not audited, because its volumes have the tag {OFF}=off.")));
     notes.extend(context.deleted.iter().map(|(name, cluster)| {

@@ -200,7 +200,15 @@ impl AwsError {
         }
         let named = self.message.split_once("not authorized to perform: ").map(|(_, rest)| rest);
         let permission = named.and_then(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric() && c != ':').next());
-        format!("{self}\nAllow {}, and try again.", permission.unwrap_or(&self.operation))
+        let permission = permission.unwrap_or(&self.operation);
+        let mut text = format!("{self}\nAllow {permission}, and try again.");
+        // The EBS direct APIs have no dry run, so people would learn of these one at a time.
+        if permission.starts_with("ebs:") {
+            text += " A restore needs five actions that ec2:* doesn't include: ebs:ListSnapshotBlocks, \
+                ebs:GetSnapshotBlock, ebs:StartSnapshot, ebs:PutSnapshotBlock and ebs:CompleteSnapshot. For the whole \
+                policy, see etcd-backup explain security.";
+        }
+        text
     }
 
     /// Whether IAM or a policy of the organization has denied the call.
