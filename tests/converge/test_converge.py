@@ -310,6 +310,15 @@ def test_the_topic_hears_that_a_deleted_policy_was_created_again(aws):
     assert only_policy(aws).id in message["message"] and "monthly" in message["message"]
 
 
+def test_the_topic_hears_which_policies_converge_has_looked_for(aws):
+    aws.invoke("converge", {}, settings={"TARGET_TAGS": "env=alpha"})
+    other = only_policy(aws)
+    other.description, other.tags = "All of alpha", {}
+    aws.invoke("converge", SCHEDULE)
+    [message] = aws.messages
+    assert len(aws.policies) == 2 and "no DLM policy for kops's tags or for TargetTags" in message["message"]
+
+
 def test_there_is_no_warning_in_the_second_region_of_an_account(aws, monkeypatch):
     """The role exists already, and must suit both Regions."""
     aws.invoke("converge", SCHEDULE)

@@ -110,7 +110,8 @@ fn policy_was_created(invocation: &Invocation, response: &Response) -> Alert {
     Alert {
         subject: invocation.subject("A DLM policy for etcd snapshots was created"),
         text: format!(
-            "There was no DLM policy for the etcd volumes, so converge has created one.\n\n{}",
+            "converge has found no DLM policy for kops's tags or for TargetTags, so it has created one. If another \
+             policy takes the etcd volumes by a different tag, they now get two sets of snapshots.\n\n{}",
             response.text
         ),
         next_steps: vec![Advice::from(next_step).topic("settings")],
