@@ -16,6 +16,8 @@ Metadata:
         Parameters: [AuditSchedule, DrillIntervalDays]
       - Label: {default: Permissions}
         Parameters: [KmsKeyArns, RoleName, PermissionsBoundary]
+      - Label: {default: Lambda}
+        Parameters: [RestoreMemorySize]
 
 Parameters:
   # It has no default. Without the state store, a restore misses the newest backups, so that must be a choice.
@@ -111,6 +113,14 @@ Parameters:
     Description: >-
       Optional. ARNs of the customer managed KMS keys that encrypt etcd volumes or the state store, separated by commas.
       Add the account's default key for EBS if it is a customer managed key.
+  RestoreMemorySize:
+    Type: Number
+    Default: 1769
+    MinValue: 512
+    MaxValue: 10240
+    Description: >-
+      Memory of the function restore, in MB. At 1769, it has one whole processor. A new account may only allow 512. Less
+      memory means less processor time, and a drill shows whether it is enough.
 
 Conditions:
   HasOwnTopic: !Equals [!Ref AlertTopicArn, '']
@@ -356,8 +366,8 @@ Resources:
     Properties:
       FunctionName: etcd-backup-restore
       Description: Restores a cluster's etcd. It only deletes what it has created and never used
-      # At 1,769 MB a function has one whole processor. The disk holds a database twice while a restore writes it.
-      MemorySize: 1769
+      MemorySize: !Ref RestoreMemorySize
+      # The disk holds a database twice while a restore writes it.
       EphemeralStorage: {Size: 10240}
       # Lambda may deliver an event hours later. By then, another restore could do harm.
       EventInvokeConfig: {MaximumRetryAttempts: 0, MaximumEventAgeInSeconds: 60}

@@ -105,6 +105,17 @@ variable "kms_key_arns" {
   default = null
 }
 
+variable "restore_memory_size" {
+  type    = number
+  default = null
+
+  # CloudFormation would only refuse it after the functions were copied.
+  validation {
+    condition     = var.restore_memory_size == null ? true : var.restore_memory_size >= 512 && var.restore_memory_size <= 10240
+    error_message = "Set restore_memory_size to a number of MB from 512 to 10240."
+  }
+}
+
 locals {
   release = coalesce(var.release, path.module)
   parameters = {
@@ -125,6 +136,7 @@ locals {
     StateStore          = var.state_store
     Replica             = var.replica
     KmsKeyArns          = var.kms_key_arns == null ? null : join(",", var.kms_key_arns)
+    RestoreMemorySize   = var.restore_memory_size
   }
 }
 

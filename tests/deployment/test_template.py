@@ -568,7 +568,7 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     require("terraform")
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
     [module] = blocks(DEPLOY, "Deploy with Terraform", "terraform")
-    (tmp_path / "main.tf").write_text(module.replace("}", "  retain_count = 20\n}"))
+    (tmp_path / "main.tf").write_text(module.replace("}", "  retain_count = 20\n  restore_memory_size = 512\n}"))
     init = ["terraform", "init", "-no-color"]
     initialized = subprocess.run(init, cwd=tmp_path, env=cloudformation.environment, capture_output=True, text=True)
     if "Failed to query available provider packages" in initialized.stderr:
@@ -582,6 +582,8 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     cloudformation.run("terraform", "apply", "-auto-approve", folder=tmp_path)
     settings = cloudformation.settings()["audit"]
     assert (settings["RETAIN_COUNT"], settings["STATE_STORE"]) == ("20", "s3://my-kops-state")
+    restore = cloudformation.boto("lambda").get_function_configuration(FunctionName="etcd-backup-restore")
+    assert int(restore["MemorySize"]) == 512
     specs = [f"{bucket}/k8s.a.tld/cluster-completed.spec" for bucket in (STATE_STORE, "other")]
     assert [readable(cloudformation.policies(name), specs) for name in ("audit", "restore")] == [specs[:1]] * 2
     cloudformation.run("terraform", "plan", "-detailed-exitcode", folder=tmp_path)
@@ -594,6 +596,16 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
         (tmp_path / "main.tf").write_text(re.sub("state_store = .*", forgotten, module))
         with pytest.raises(AssertionError, match="state_store"):
             cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
+
+    for size in (511, 10241):
+        (tmp_path / "main.tf").write_text(module.replace("}", f"  restore_memory_size = {size}\n}}"))
+        with pytest.raises(AssertionError, match="from 512 to 10240"):
+            cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
+
+
+def test_the_memory_of_restore_has_a_default_and_a_range(release):
+    memory = json.loads((release / "template.json").read_text())["Parameters"]["RestoreMemorySize"]
+    assert [memory[field] for field in ("Type", "MinValue", "Default", "MaxValue")] == ["Number", 512, 1769, 10240]
 
 
 def test_each_parameter_of_the_stack_is_a_variable_of_terraform(release):
