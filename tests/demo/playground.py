@@ -44,7 +44,9 @@ and can't reach the real AWS. Begin with `etcd-backup explain`, or with these:
   add-replica       replicates the state store to another account
   stop-replica      deletes S3's rule for that. Then: pass-time 3h
   forbid-volumes    lets restores fail, until allow-volumes. Then: pass-time 1d
-  pass-time 2h      lets time pass (m, h or d), and shows the stack's alerts
+  pass-time 2h      lets time pass (m, h or d), and shows the stack's alerts.
+                    It only runs the schedules once a day and at the end, so
+                    alerts look hours late
 
 `date` shows the emulated time, `welcome` this text, and `exit` ends the shell.
 It begins in a temporary folder, which is deleted with your files at the end."""

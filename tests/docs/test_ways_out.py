@@ -1,0 +1,130 @@
+"""Follows the advice that the pages give in prose: for some findings, and for the known limitations."""
+
+import json
+import re
+
+import pytest
+
+from harness.images import put_on, replaced_image, uid_on
+from harness.restore_helpers import plan, refusal
+from harness.stack import STORE, Stack
+
+NAME = "k8s.mycompany.tld"
+DOUBT = "may have lost its data"
+
+pytestmark = pytest.mark.exhaustive
+
+
+def audit(aws):
+    return json.loads(aws.command("audit", "-o", "json").stdout)["text"]
+
+
+def run(aws, command, *options):
+    done = aws.command(command, NAME, *options)
+    assert done.returncode == 0, done
+    return done.stdout
+
+
+def test_the_repair_of_an_emptied_member_needs_a_snapshot_30_minutes_later(aws, stack):
+    cluster, ec2 = stack.add_cluster(control_plane_nodes=3), aws.boto("ec2")
+    assert stack.run(minutes=30) == []
+    put_on(aws, cluster, {"main/b": replaced_image("main", "abc", "b")})
+    aws.advance(minutes=1)
+    run(aws, "backup")
+    assert DOUBT in audit(aws)
+
+    node = cluster.attached()["main/b"]
+    ec2.delete_tags(Resources=[cluster.volumes["main/b"]])
+    cluster.update_by_kops()
+    ec2.terminate_instances(InstanceIds=[node])
+    for minutes, has_ended in [(10, False), (21, True)]:
+        aws.advance(minutes=minutes)
+        cluster.back_up_by_kops(STORE)
+        run(aws, "backup")
+        assert audit(aws).startswith("OK") == has_ended
+
+
+def test_a_new_cluster_that_could_not_write_is_created_again(aws, stack):
+    cluster, s3 = stack.add_cluster(), aws.boto("s3")
+    stack.working.clear()
+    put_on(aws, cluster, {"main/a": None, "events/a": None})
+    for file in s3.list_objects_v2(Bucket="my-kops-state")["Contents"]:
+        if file["Key"].endswith(("-created", ".meta", ".gz")):
+            s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    assert stack.run(hours=2) == [f"CRITICAL: state store unsafe for {NAME}"]
+    cluster.delete_by_kops(STORE)
+    stack.create(cluster)
+    assert stack.run(hours=2) == [f"RESOLVED: state store unsafe for {NAME}"]
+
+
+def test_a_cluster_is_restored_before_the_rolling_update_for_a_new_etcd_cluster(aws, stack):
+    cluster = stack.add_cluster()
+    aws.advance(days=2)
+    cluster.update_by_kops(etcd_clusters=("main", "events", "cilium"))
+    cluster.create_by_kops(STORE, etcd="3.5.21")
+    aws.ec2.get_instance(*cluster.control_plane_nodes).etcd_clusters.add("cilium")
+    cluster.lose_volumes("main/a")
+    assert "just added" in refusal(plan, aws, cluster).message
+    aws.boto("s3").put_object(**cluster.file_in(STORE, "backups/etcd/cilium/control/etcd-cluster-created"), Body="{}")
+    assert aws.restore({"cluster": NAME})["healthy"] and cluster.validate_by_kops(minutes=5)
+
+
+def rebuilt(aws, days):
+    """A cluster that has a snapshot, and got blank volumes and an empty etcd this many days later."""
+    cluster = aws.cluster(control_plane_nodes=1)
+    cluster.write_control_files("my-kops-state")
+    snapshot = cluster.back_up()["main/a"]
+    cluster.delete_by_kops(STORE)
+    aws.advance(days=days)
+    cluster.create_by_kops(STORE, etcd="3.5.21")
+    assert cluster.validate_by_kops(minutes=20)
+    return cluster, snapshot
+
+
+def test_a_stack_needs_its_own_accept(aws):
+    cluster, _ = rebuilt(aws, days=1)
+    cluster.back_up()
+    run(aws, "accept", "--yes", "--local")
+    Stack(aws)
+    assert DOUBT in audit(aws)
+    run(aws, "accept", "--yes")
+    assert audit(aws).startswith("OK")
+
+
+def test_the_data_from_before_an_accepted_empty_etcd_is_restored(aws):
+    cluster, snapshot = rebuilt(aws, days=8)
+    cluster.back_up()
+    Stack(aws)
+    assert audit(aws).startswith("OK")
+    assert snapshot in re.findall(r"snap-\w+", run(aws, "list", "--all"))
+    run(aws, "restore", "--backup", snapshot, "--yes")
+    assert uid_on(aws.ec2.volumes[cluster.volumes["main/a"]].image) == uid_on(aws.ec2.snapshots[snapshot].image)
+    assert audit(aws).startswith("OK")
+
+
+def test_accept_corrects_a_first_check_that_has_taken_an_old_snapshot(aws):
+    rebuilt(aws, days=1)
+    Stack(aws, STATE_STORE="none")
+    assert audit(aws).startswith("CRITICAL")
+    run(aws, "backup")
+    assert DOUBT in audit(aws)
+    run(aws, "accept", "--yes")
+    assert audit(aws).startswith("OK")
+
+
+def test_a_mark_for_deletion_can_be_removed_after_a_restore(aws, stack):
+    cluster, mark = stack.add_cluster(), [{"Key": "delete-after", "Value": "tomorrow"}]
+    aws.boto("ec2").create_tags(Resources=[cluster.volumes["main/a"]], Tags=mark)
+    run(aws, "restore", "--yes")
+    assert "delete-after" in aws.ec2.tags[cluster.volumes["main/a"]]
+    aws.boto("ec2").delete_tags(Resources=[cluster.volumes["main/a"]], Tags=mark)
+    assert audit(aws).startswith("OK")
+
+
+def test_a_pending_snapshot_is_missing_until_it_is_completed(aws, stack):
+    cluster = stack.add_cluster()
+    aws.snapshot_pending_seconds = 4 * 3600
+    for hours, is_missing in [(24, True), (3, False)]:
+        aws.advance(hours=hours)
+        cluster.back_up_by_kops(STORE)
+        assert ("snapshot_missing" in audit(aws)) == is_missing
