@@ -137,6 +137,14 @@ def test_an_outage_is_not_resolved_because_the_spec_shrinks(aws, stack, cluster,
     assert_runs_on(aws, cluster, volumes)
 
 
+def test_a_backup_from_before_the_shrinking_resolves_nothing(stack, cluster):
+    cluster.lose_volumes("main/c")
+    assert stack.run(minutes=45) == [LOST]
+    stack.working.clear()
+    shrink(cluster)
+    assert stack.run(minutes=90) == [STOPPED]
+
+
 def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(aws, cluster):
     shrink(cluster)
     two_hours_later(aws, cluster)
@@ -149,6 +157,15 @@ def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(
     assert text.startswith("WARNING") and text.count(REMOVED) == 2
     run_commands(aws, text, "aws ec2 delete-tags")
     assert cluster.members == ["events/a", "main/a"] and audit(aws).startswith("OK")
+
+
+def test_the_tags_stay_while_only_events_is_silent(aws, cluster):
+    shrink(cluster)
+    two_hours_later(aws, cluster)
+    newest = f"backups/etcd/events/{cluster.back_up_by_kops(STORE)}/_etcd_backup.meta"
+    aws.boto("s3").delete_object(**cluster.file_in(STORE, newest))
+    text = audit(aws)
+    assert "stopped making backups of events" in text and REMOVED in text and "delete-tags" not in text
 
 
 def test_the_tags_stay_while_the_cluster_is_parked(aws, cluster):
@@ -178,7 +195,7 @@ def test_a_removed_member_that_lacks_changes_is_no_reason_to_restore(aws, stack,
     assert audit(aws).startswith("OK")
 
 
-@pytest.mark.parametrize("spec", ["missing", "invalid", "no state store"])
+@pytest.mark.parametrize("spec", ["missing", "invalid", "backups elsewhere", "no state store"])
 def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, stack, cluster, spec):
     shrink(cluster)
     s3, file = aws.boto("s3"), cluster.file_in(STORE, "cluster-completed.spec")
@@ -186,6 +203,8 @@ def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, 
         s3.delete_object(**file)
     elif spec == "invalid":
         s3.put_object(**file, Body="[")
+    elif spec == "backups elsewhere":
+        cluster.write_spec(STORE, backup_store="s3://other/etcd")
     else:
         del aws.settings["STATE_STORE"]
     assert stack.run(minutes=30) == [DOWN]

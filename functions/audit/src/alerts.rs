@@ -14,7 +14,7 @@ use etcd_backup_records::{ALERTS, Records, RecordsError};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::changes::{End, History, Incident};
+use crate::changes::{AUDITED_EVERY, End, History, Incident};
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{FindingKey, Kind, Severity};
@@ -81,7 +81,8 @@ impl Sender<'_> {
             Err(error) => return self.send_unconfirmed(&found, &error, audit).await,
         };
         let mut history = record.entries.pop().unwrap_or_default();
-        let changes = history.add(&found, self.context.now, |incident| end_of(self.context, self.results, incident));
+        let end = |incident: &Incident| end_of(self.context, self.results, incident);
+        let changes = history.add(&found, self.context.now, end, |incident| awaits_backup(self.context, incident));
         let critical = self.send_findings(&changes.new, audit).await?;
         for alert in text::last_alerts(audit, &changes.ended, self.invocation) {
             self.publish(alert, audit).await?;
@@ -138,9 +139,8 @@ fn end_of(context: &Context, results: &Results, incident: &Incident) -> Option<E
         _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
         Some(cluster) => {
             let is_restorable = results.verdicts[name].is_restorable() == Some(true);
-            let has_doubt = !unchecked::of_cluster(context, results, cluster).is_empty()
-                || state_store_may_hide(cluster, incident)
-                || removal_may_hide(context, cluster, incident);
+            let has_doubt =
+                !unchecked::of_cluster(context, results, cluster).is_empty() || state_store_may_hide(cluster, incident);
             (is_account_ok && is_restorable && cluster.is_running() && !has_critical && !has_doubt)
                 .then_some(End::Resolved)
         }
@@ -166,12 +166,16 @@ fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
     store.errors().any(|error| error.is_transient) || is_unreadable && incident.findings.keys().any(needs_state_store)
 }
 
-/// Whether an outage may only seem to be over, because the members that are down were removed from kops's spec.
+/// Whether RESOLVED waits for a backup of kops since the last audit, because members were removed.
 ///
-/// Only a new backup of kops shows that etcd has a quorum without them.
+/// Nothing else shows that etcd has a quorum without them.
 /// Test: `test_an_outage_is_not_resolved_because_the_spec_shrinks`.
-fn removal_may_hide(context: &Context, cluster: &AuditedCluster, incident: &Incident) -> bool {
+fn awaits_backup(context: &Context, incident: &Incident) -> bool {
+    let Some(cluster) = incident.cluster.as_ref().and_then(|name| context.clusters.get(name)) else {
+        return false;
+    };
     let newest = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(context.now));
-    cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
-        && newest.is_none_or(|backup| backup.at < incident.since)
+    incident.end == Some(End::Resolved)
+        && cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
+        && newest.is_none_or(|backup| backup.at + AUDITED_EVERY < context.now)
 }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::finding::{FindingKey, Kind, Severity};
 
+/// The schedule in template.yaml.
+pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
 /// Some warnings come and go with the backups that the daily check has read. They would otherwise be sent again and again.
 const WARNING_REMEMBERED: SignedDuration = SignedDuration::from_hours(24);
 
@@ -62,12 +64,13 @@ pub struct Changes {
 }
 
 impl History {
-    /// Adds an audit. `end_of` says whether it has seen the end of an incident.
+    /// Adds an audit. `end_of` says whether it has seen the end of an incident, and `must_wait` delays that end.
     pub fn add(
         &mut self,
         found: &BTreeSet<FindingKey>,
         now: Timestamp,
         end_of: impl Fn(&Incident) -> Option<End>,
+        must_wait: impl Fn(&Incident) -> bool,
     ) -> Changes {
         let last = mem::replace(&mut self.seen, found.clone());
 
@@ -89,7 +92,7 @@ impl History {
         let is_over = |incident: &mut Incident| {
             let end_before = incident.end;
             incident.end = end_of(incident);
-            incident.end.is_some() && incident.end == end_before
+            incident.end.is_some() && incident.end == end_before && !must_wait(incident)
         };
         Changes { new, ended: self.incidents.extract_if(.., is_over).collect() }
     }
@@ -123,8 +126,6 @@ fn confirms(key: &FindingKey, before: &FindingKey) -> bool {
 mod tests {
     use super::*;
 
-    const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
-
     /// A capital letter is a critical finding, and a small one a warning.
     fn key(letter: char) -> FindingKey {
         let severity = if letter.is_uppercase() { Severity::Critical } else { Severity::Warning };
@@ -143,7 +144,7 @@ mod tests {
                 _ if word.contains(|letter: char| letter == '?' || letter.is_uppercase()) => None,
                 _ => Some(End::Resolved),
             };
-            let changes = history.add(&found, Timestamp::UNIX_EPOCH + AUDITED_EVERY * number, |_| end);
+            let changes = history.add(&found, Timestamp::UNIX_EPOCH + AUDITED_EVERY * number, |_| end, |_| false);
             history = serde_json::from_value(serde_json::json!(history)).unwrap();
             let ends = changes.ended.iter().map(|one| if one.end == Some(End::Resolved) { "+" } else { "x" });
             let told = String::from_iter(changes.new.iter().filter_map(|key| key.cause.as_deref()).chain(ends));

@@ -272,9 +272,8 @@ impl<'a> Observation<'a> {
         let all = volumes.values().flatten().copied().collect_vec();
         let current = all.iter().copied().filter(|volume| !self.is_left_over(volume)).collect_vec();
         let named = self.member_keys(etcd_cluster, &current);
-        // If only the spec has shrunk, the current volumes still name the removed members, and etcd still needs them.
-        let is_only_left_over = |own: &[&Volume]| !own.is_empty() && own.iter().all(|one| self.is_left_over(one));
-        volumes.retain(|key, own| named.contains(key) || !is_only_left_over(own));
+        // Drop a member that only has left-over volumes. If a current volume names it, only the spec has shrunk so far.
+        volumes.retain(|key, own| named.contains(key) || own.is_empty() || own.iter().any(|one| current.contains(one)));
         for key in named {
             volumes.entry(key).or_default();
         }
@@ -304,7 +303,9 @@ impl<'a> Observation<'a> {
             return false;
         };
         let is_in_spec = |key| spec.member(key).is_some();
-        volume.attachment.is_none() && !is_in_spec(&tag.key) && tag.all_members.iter().any(is_in_spec)
+        // Only kops's backups show whether the removal has cost etcd its quorum.
+        let sees_backups = self.state_store.backup_store(&MAIN.into()).is_some();
+        sees_backups && volume.attachment.is_none() && !is_in_spec(&tag.key) && tag.all_members.iter().any(is_in_spec)
     }
 
     /// The members that the tags of these volumes name. Without such tags, kops's spec or the snapshots name them.

@@ -126,12 +126,12 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
 
 /// What to do with the volumes that a removed member has left in all etcd clusters.
 fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey) -> Advice {
-    if !cluster.is_running() || cluster.is_silent(&MAIN.into(), context.now) {
+    if !cluster.is_running() || cluster.health.etcd_clusters().any(|name| cluster.is_silent(name, context.now)) {
         return "Keep its volumes as they are until kops makes backups again, because the quorum may need them.".into();
     }
     let own = cluster.etcd.volumes.iter().filter(|(key, _)| key.member == removed.member);
     let left_over = own.filter(|(key, _)| cluster.health.is_removed(key)).flat_map(|(_, volumes)| volumes);
-    advice!("Remove the tags of its volumes. This deletes no data:")
+    advice!("If kubectl works, remove the tags of its volumes. This deletes no data:")
         .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
 }
 

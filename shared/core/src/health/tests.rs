@@ -7,7 +7,7 @@ use crate::cluster::tags::Tags;
 use crate::cluster::{Attachment, VolumeKind};
 use crate::ids::BackupId;
 use crate::state::StateName;
-use crate::state_store::Spec;
+use crate::state_store::{BackupStore, S3Prefix, Spec};
 
 const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 
@@ -189,6 +189,15 @@ fn the_spec_only_names_the_members_if_no_volume_does() {
 /// Each volume is its etcd tag. With a `-` before it, it is detached.
 #[test]
 fn a_removed_member_does_not_count() {
+    let of_main = BackupStore {
+        cluster: "k8s".into(),
+        etcd_cluster: MAIN.into(),
+        location: S3Prefix::parse("s3://state/k8s/backups/etcd/main").unwrap(),
+        files: BTreeSet::new(),
+        created_at: None,
+        backup_interval: None,
+        expirations: BTreeMap::new(),
+    };
     for (in_spec, tags, members, state) in [
         ("a", "a/a -b/a,b,c -c/a,b,c", "a", "in_use"),
         ("a", "-a/a -b/a,b,c -c/a,b,c", "a", "no_quorum"),
@@ -211,7 +220,7 @@ fn a_removed_member_does_not_count() {
             volume.attachment.take_if(|_| tag.starts_with('-'));
             volume
         });
-        let store = StateStore { spec, ..StateStore::default() };
+        let store = StateStore { spec, backup_stores: vec![of_main.clone()], ..StateStore::default() };
         let health = health_with(&volumes.collect_vec(), &Backups::default(), &store);
         assert_eq!(health.all_members().map(|member| &member.key.member).join(""), members, "{in_spec}: {tags}");
         assert_eq!(json!(health.state().name()), state, "{in_spec}: {tags}");
