@@ -47,6 +47,13 @@ def test_one_denial_names_all_actions_of_ebs_and_the_policy(aws, cluster, denied
     assert run(aws, "restore", cluster.name, "--yes", "--local")["stage"] == "done"
 
 
+def test_a_snapshot_that_may_not_be_read_names_them_too(aws, cluster):
+    cluster.back_up()
+    allow(aws, *OF_KOPS)
+    refusal = run(aws, "restore", cluster.name, "--dry-run", "--local", "--state", "none")["errorMessage"]
+    assert {*re.findall(r"ebs:\w+", refusal)} == EBS and "etcd-backup explain security" in refusal
+
+
 @pytest.mark.parametrize("options", [[], ["--local"]])
 def test_a_local_audit_asks_for_a_drill_until_there_is_one(aws, cluster, options):
     aws.has_stack = bool(options)

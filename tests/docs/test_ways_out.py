@@ -64,7 +64,7 @@ def test_a_cluster_is_restored_before_the_rolling_update_for_a_new_etcd_cluster(
     cluster.create_by_kops(STORE, etcd="3.5.21")
     aws.ec2.get_instance(*cluster.control_plane_nodes).etcd_clusters.add("cilium")
     cluster.lose_volumes("main/a")
-    assert "just added" in refusal(plan, aws, cluster).message
+    assert "or you must restore now, write the file" in refusal(plan, aws, cluster).message
     aws.boto("s3").put_object(**cluster.file_in(STORE, "backups/etcd/cilium/control/etcd-cluster-created"), Body="{}")
     assert aws.restore({"cluster": NAME})["healthy"] and cluster.validate_by_kops(minutes=5)
 

@@ -189,6 +189,7 @@ impl AwsError {
         let is_about_key = self.is_about_key();
         match self.advice.take_if(|_| is_about_key) {
             Some(advice) => format!("{advice} {self}"),
+            None if self.operation.starts_with("ebs:") => self.text().replace('\n', ". "),
             None => self.to_string(),
         }
     }

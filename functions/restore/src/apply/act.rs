@@ -237,8 +237,10 @@ fn finish(restore: &mut Restore, inventory: &Inventory) {
     let is_encrypted = |key| restore.new_volume(key).and_then(|id| inventory.volume(id)?.encryption.as_ref()).is_some();
     let by_default = restore.plan.new_volumes().filter(|(key, new)| new.encryption.is_none() && is_encrypted(key));
     let keys = Vec::from_iter(by_default.map(|(key, _)| key.clone()));
-    let warning = (!keys.is_empty()).then_some(Warning::EncryptionDiffers(keys));
-    restore.warnings.extend(warning.filter(|warning| !restore.plan.warnings.contains(warning)));
+    let warning = Warning::EncryptionDiffers(keys.clone());
+    if !keys.is_empty() && !restore.plan.warnings.contains(&warning) {
+        restore.warnings.push(warning);
+    }
     restore.begin_stage(Stage::Done, Timestamp::now());
 }
 

@@ -210,7 +210,8 @@ impl BackupStoreProblem {
                 } else if is_optional(&self.etcd_cluster) {
                     &format!(
                         "If you have just added the etcd cluster {0}, don't write the file, because its etcd would \
-                         then never start. Do the rolling update instead. If {0} has run before, write it at once:",
+                         then never start. Solve any other problem of the state store, and then do the rolling update. \
+                         If {0} has run before, or you must restore now, write the file at once:",
                         self.etcd_cluster
                     )
                 } else {
