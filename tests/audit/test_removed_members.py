@@ -137,12 +137,19 @@ def test_an_outage_is_not_resolved_because_the_spec_shrinks(aws, stack, cluster,
     assert_runs_on(aws, cluster, volumes)
 
 
-def test_a_backup_from_before_the_shrinking_resolves_nothing(stack, cluster):
+@pytest.mark.parametrize("dead", ["main", "events"])
+def test_a_backup_from_before_the_shrinking_resolves_nothing(aws, stack, cluster, dead):
     cluster.lose_volumes("main/c")
     assert stack.run(minutes=45) == [LOST]
     stack.working.clear()
     shrink(cluster)
-    assert stack.run(minutes=90) == [STOPPED]
+    sent = []
+    for _ in range(6):
+        aws.advance(minutes=1)
+        newest = f"backups/etcd/{dead}/{cluster.back_up_by_kops(STORE)}/_etcd_backup.meta"
+        aws.boto("s3").delete_object(**cluster.file_in(STORE, newest))
+        sent += stack.run(minutes=15)
+    assert sent == [STOPPED]
 
 
 def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(aws, cluster):

@@ -8,8 +8,7 @@ use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::Error;
-use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::state_store::Files;
+use etcd_backup_core::state_store::{BackupStore, Files};
 use etcd_backup_records::{ALERTS, Records, RecordsError};
 use serde::Deserialize;
 use serde_json::Value;
@@ -174,8 +173,13 @@ fn awaits_backup(context: &Context, incident: &Incident) -> bool {
     let Some(cluster) = incident.cluster.as_ref().and_then(|name| context.clusters.get(name)) else {
         return false;
     };
-    let newest = cluster.state_store.backup_store(&MAIN.into()).and_then(|store| store.newest_backup(context.now));
+    let lacks_backup = |store: &BackupStore| {
+        // With a longer interval, the backups of the other etcd clusters may never coincide with that of `main`.
+        let interval = store.backup_interval.filter(|_| !store.etcd_cluster.is_main());
+        let age_max = interval.unwrap_or_default().max(AUDITED_EVERY);
+        store.newest_backup(context.now).is_none_or(|backup| context.now.duration_since(backup.at) > age_max)
+    };
     incident.end == Some(End::Resolved)
         && cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
-        && newest.is_none_or(|backup| backup.at + AUDITED_EVERY < context.now)
+        && cluster.state_store.backup_stores.iter().any(lacks_backup)
 }

@@ -126,7 +126,8 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
 
 /// What to do with the volumes that a removed member has left in all etcd clusters.
 fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey) -> Advice {
-    if !cluster.is_running() || cluster.health.etcd_clusters().any(|name| cluster.is_silent(name, context.now)) {
+    let stores = &cluster.state_store.backup_stores;
+    if !cluster.is_running() || stores.iter().any(|store| cluster.is_silent(&store.etcd_cluster, context.now)) {
         return "Keep its volumes as they are until kops makes backups again, because the quorum may need them.".into();
     }
     let own = cluster.etcd.volumes.iter().filter(|(key, _)| key.member == removed.member);
