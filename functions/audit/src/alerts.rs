@@ -165,7 +165,7 @@ fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
     store.errors().any(|error| error.is_transient) || is_unreadable && incident.findings.keys().any(needs_state_store)
 }
 
-/// Whether RESOLVED waits for a backup of kops since the last audit, because members were removed.
+/// Whether RESOLVED waits for new backups of kops, because members were removed.
 ///
 /// Nothing else shows that etcd has a quorum without them.
 /// Test: `test_an_outage_is_not_resolved_because_the_spec_shrinks`.

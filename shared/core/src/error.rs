@@ -205,7 +205,7 @@ impl AwsError {
         let mut text = format!("{self}\nAllow {permission}, and try again.");
         // The EBS direct APIs have no dry run, so people would learn of these one at a time.
         if permission.starts_with("ebs:") {
-            text += " A restore needs five actions that ec2:* doesn't include: ebs:ListSnapshotBlocks, \
+            text += " ec2:* doesn't include these five actions of the EBS direct APIs: ebs:ListSnapshotBlocks, \
                 ebs:GetSnapshotBlock, ebs:StartSnapshot, ebs:PutSnapshotBlock and ebs:CompleteSnapshot. For the whole \
                 policy, see etcd-backup explain security.";
         }
