@@ -8,6 +8,7 @@ use std::path::{self, PathBuf};
 
 use clap::error::ErrorKind;
 use clap::{Args, ValueEnum};
+use etcd_backup_core::backup::check_not_future;
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_kubernetes::selection::{Labels, Selection};
@@ -144,7 +145,7 @@ pub struct SourceArgs {
 #[derive(Args, Clone, Default)]
 pub struct Moment {
     /// Use the state at this time
-    #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "backup")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_past, conflicts_with = "backup")]
     pub at: Option<Timestamp>,
     /// Use this backup
     #[arg(long, value_name = "ID")]
@@ -156,7 +157,7 @@ impl Moment {
     pub fn parse(text: &str) -> Result<Self, String> {
         match (text.parse(), time::parse(text)) {
             (Ok(id), _) => Ok(Self { at: None, backup: Some(id) }),
-            (_, Ok(time)) => Ok(Self { at: Some(time), backup: None }),
+            (_, Ok(time)) => Ok(Self { at: Some(check_not_future(time, Timestamp::now())?), backup: None }),
             (_, Err(expected)) => Err(format!("{expected}, or the id of a backup")),
         }
     }

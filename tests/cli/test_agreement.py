@@ -150,6 +150,28 @@ def test_a_time_without_a_date_that_looks_like_local_time_is_refused(aws, line, 
     assert not aws.calls
 
 
+@pytest.mark.parametrize(
+    "line",
+    ["restore --yes --at", "get --at", "download - --at", "undelete -A --at", "diff --from", "diff --from 1h --to"],
+)
+def test_a_time_in_the_future_is_refused_before_anything_is_read(aws, line):
+    aws.advance(seconds=(datetime(2026, 12, 25, 21, 46) - aws.now).total_seconds())
+    command, *options = line.split()
+    for time in ("2026-12-25 22:43", "2026-12-25T21:47:01Z", "2026-12-25T21:00-01:00"):
+        done = aws.command(command, NAME, *options, time)
+        assert done.returncode == 2 and re.search(r"future.* 2026-12-25 21:46:00 UTC.*offset.*\+01:00", done.stderr)
+        assert "id of a backup" not in done.stderr
+    assert not aws.calls
+
+
+def test_a_time_may_be_a_minute_ahead_or_have_an_offset_and_until_may_be_in_the_future(aws):
+    small_cluster(aws)
+    aws.advance(seconds=(datetime(2026, 11, 22, 21, 46) - aws.now).total_seconds())
+    for time in ("2026-11-22T21:47", "2026-11-22T22:43+01:00"):
+        assert answer_of(aws, f"restore {NAME} --dry-run --at {time}")["stage"] == "planned"
+    run(aws, f"history {NAME} --since 15h --until 2027-01-01")
+
+
 def test_the_help_of_each_command_has_an_example(aws):
     overview = run(aws, "").stdout
     assert overview == run(aws, "--help").stdout

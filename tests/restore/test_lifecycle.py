@@ -3,6 +3,7 @@ meet each other.
 """
 
 import re
+from datetime import timedelta
 
 import pytest
 
@@ -105,6 +106,15 @@ def test_events_that_could_mean_two_things_are_refused(aws, cluster):
     for action in ("restore", "status", "cancel"):
         assert refusal(ask, aws, cluster, action, restore_id="r-000000000000").type == "RestoreNotFound", action
     assert not changes(aws)
+
+
+@pytest.mark.parametrize("fields", [{}, {"copy": True}, {"action": "plan"}, {"action": "drill"}])
+def test_a_time_in_the_future_is_refused_before_anything_is_read(aws, cluster, fields):
+    cluster.lose_volumes()
+    at = f"{aws.now + timedelta(seconds=61):%FT%TZ}"
+    refused = refusal(aws.invoke, "restore", {"cluster": cluster.name, "at": at, **fields})
+    assert refused.type == "InvalidEvent" and not aws.calls
+    assert re.match(f"at: .*future.* {aws.now:%F %T} UTC.*offset", refused.message)
 
 
 def test_while_somebody_works_on_a_restore_others_get_its_status(aws, cluster):

@@ -1,5 +1,6 @@
 //! Reads times as people write them. They are UTC unless they say otherwise.
 
+use etcd_backup_core::backup::check_not_future;
 use etcd_backup_core::format::duration;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::{Offset, TimeZone};
@@ -14,6 +15,11 @@ const EXPECTED: &str = "expected a time like 2026-11-22T14:02:11Z, '2026-11-22 1
 pub fn parse(text: &str) -> Result<Timestamp, String> {
     let now = Timestamp::now();
     parse_at(text, now, TimeZone::system().to_offset(now))
+}
+
+/// Reads the value of an option that chooses a state, which can't be in the future.
+pub fn parse_past(text: &str) -> Result<Timestamp, String> {
+    check_not_future(parse(text)?, Timestamp::now())
 }
 
 /// `local` is the offset of this computer's time zone.

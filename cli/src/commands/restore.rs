@@ -21,7 +21,7 @@ pub struct Arguments {
     #[command(flatten)]
     of: ClusterArgs,
     /// Use the state at this time: 2026-11-22T14:02:11Z, '2026-11-22 14:02', 14:02:11 or '90m ago', in UTC
-    #[arg(long, value_name = "TIME", value_parser = time::parse, conflicts_with = "backup")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_past, conflicts_with = "backup")]
     at: Option<Timestamp>,
     /// Use this backup. With the id of a restore, go back to the data that it has replaced
     #[arg(long, value_name = "ID")]

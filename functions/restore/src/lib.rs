@@ -24,7 +24,7 @@ mod tags;
 
 use etcd_backup_aws::function::{Invocation, NONDESTRUCTIVE, is_from_aws};
 use etcd_backup_aws::{Aws, control_plane, dlm};
-use etcd_backup_core::backup::Accepted;
+use etcd_backup_core::backup::{Accepted, check_not_future};
 use etcd_backup_core::bail;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
@@ -106,6 +106,10 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Ok(Response::Clusters(backups::list_clusters(context).await?));
     }
     let event = Event::read(&invocation.event)?;
+    // This isn't in `Event::read`, because `is_destructive` must not depend on the clock.
+    if let Some(Err(why)) = event.at.map(|at| check_not_future(at, Timestamp::now())) {
+        bail!(InvalidEvent, "at: {why}");
+    }
     if event.file.is_some() && !settings.is_local() {
         bail!(InvalidEvent, "file: the function reads no files. Run etcd-backup restore --file where the file is");
     }

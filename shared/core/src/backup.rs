@@ -22,7 +22,7 @@ pub use self::accepted::Accepted;
 pub use self::doubt::Doubt;
 pub use self::error::{BackupError, NoBackup, SetAside, SmallDisk, state_store_note};
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
-pub use self::selector::{Request, Selector};
+pub use self::selector::{Request, Selector, check_not_future};
 pub use self::warning::{BackupWarning, Doubtful, NoReplay};
 use crate::cluster::tags::Membership;
 use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState};

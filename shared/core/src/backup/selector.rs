@@ -1,9 +1,32 @@
 //! How a person asks for a backup.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
+use crate::format::to_the_second;
 use crate::ids::{BackupId, ClusterName};
 use crate::shell::{Shell, ShellCommand};
+
+/// A person's clock may be this much ahead of ours.
+const AHEAD_MAX: SignedDuration = SignedDuration::from_mins(1);
+
+/// Checks the time whose state a person asks for.
+///
+/// East of UTC, the local time of an accident is in the future. It would choose the newest backup, which has the
+/// accident. Test: `test_a_time_in_the_future_is_refused_before_anything_is_read`.
+///
+/// # Errors
+///
+/// If it is over a minute after `now`.
+pub fn check_not_future(at: Timestamp, now: Timestamp) -> Result<Timestamp, String> {
+    if at <= now + AHEAD_MAX {
+        return Ok(at);
+    }
+    Err(format!(
+        "{} is in the future: it is now {}. For a local time, write it with your offset, like 2026-11-22T08:02:11+01:00",
+        to_the_second(at),
+        to_the_second(now)
+    ))
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Selector {
