@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.emulated_aws.ec2 import tag_list
 from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
@@ -186,9 +187,11 @@ def test_the_printed_commands_correct_tags(aws, backed_up):
     assert aws.invoke("audit", {})["worst"] == "ok"
 
 
-def test_the_printed_command_for_a_duplicate(aws, backed_up):
+@pytest.mark.parametrize("other", [{}, {"Name": "before the upgrade"}, {"k8s.io/role/master": "0"}])
+def test_the_printed_command_for_a_duplicate(aws, backed_up, other):
+    """Nothing offers to correct the tags of the copy, which would undo that command."""
     original = backed_up.volumes["main/a"]
-    tags = [{"Key": key, "Value": value} for key, value in aws.ec2.tags[original].items()]
+    tags = [{"Key": key, "Value": value} for key, value in (aws.ec2.tags[original] | other).items()]
     copy = aws.boto("ec2").create_volume(
         AvailabilityZone=f"{aws.region}a", Size=20, TagSpecifications=[{"ResourceType": "volume", "Tags": tags}]
     )
@@ -203,6 +206,23 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up):
     assert "KubernetesCluster" in aws.ec2.tags[copy["VolumeId"]]
     aws.violations.clear()
     assert aws.invoke("audit", {})["worst"] == "ok"
+
+
+@pytest.mark.parametrize("is_attached", [True, False])
+def test_a_copy_does_not_hide_a_wrong_tag_of_the_volume_that_is_kept(aws, is_attached):
+    cluster = aws.cluster(control_plane_nodes=1)
+    aws.invoke("converge", {})
+    original = cluster.volumes["main/a"]
+    tags = [{"ResourceType": "volume", "Tags": tag_list(aws.ec2.tags[original])}]
+    if not is_attached:
+        cluster.scale_groups(0)
+        aws.advance(minutes=3)
+    aws.boto("ec2").create_volume(AvailabilityZone=f"{aws.region}a", Size=20, TagSpecifications=tags)
+    aws.ec2.tags[original]["Name"] = "wrong"
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["volume_duplicated", *["volume_tag_wrong"] * is_attached]
+    run_commands(aws, re.search(f"To keep {original}:\n(.*)", audit["text"])[1])
+    assert kinds(aws.invoke("audit", {})) == ["volume_tag_wrong"]
 
 
 def test_planned_changes_cause_no_findings(aws):

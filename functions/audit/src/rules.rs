@@ -89,7 +89,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         snapshots::snapshot_tag_wrong(context),
         volumes::volume_stops_dlm(context),
     ));
-    for volume in context.account.etcd_volumes().filter(|volume| !volumes::is_stray(context, volume)) {
+    for volume in context.account.etcd_volumes().filter(|volume| !volumes::is_detached_duplicate(context, volume)) {
         let found = chain!(
             volumes::volume_not_targeted(context, volume),
             volumes::volume_tag_wrong(context, volume),

@@ -20,14 +20,15 @@ pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {
     delete_tags(context.shell, [&volume.id], &keys)
 }
 
-/// Whether no control-plane node has or finds a volume, and its member has another one.
+/// Whether a volume is detached, and its member has another one. [`volume_duplicated`] reports it.
 ///
-/// Nobody may be told to correct its tags, because a node could then attach it. Test: `with_a_stack`.
-pub fn is_stray(context: &Context, volume: &Volume) -> bool {
+/// Nobody may be told to correct its tags, because a node or kops could then take it for the volume in use.
+/// Tests: `with_a_stack`, `test_the_printed_command_for_a_duplicate`.
+pub fn is_detached_duplicate(context: &Context, volume: &Volume) -> bool {
     volume.attachment.is_none()
         && owner(&volume.tags).is_some_and(|(name, key)| {
             let volumes = context.clusters.get(&name).and_then(|cluster| cluster.etcd.volumes.get(&key));
-            volumes.is_some_and(|all| all.len() > 1) && !is_findable(&name, &key.etcd_cluster, &volume.tags)
+            volumes.is_some_and(|all| all.len() > 1)
         })
 }
 
@@ -102,7 +103,10 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
                 None => format!("{id} (not attached, created {created})"),
             }
         });
-        let has_stray = volumes.iter().any(|volume| is_stray(context, volume));
+        // No control-plane node has or finds a stray volume.
+        let has_stray = volumes
+            .iter()
+            .any(|volume| volume.attachment.is_none() && !is_findable(&cluster.name, &key.etcd_cluster, &volume.tags));
         let message = format!(
             "{key} of {} has several volumes: {}. Its control-plane node may attach any of them{}.",
             cluster.name,
