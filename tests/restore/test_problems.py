@@ -360,6 +360,17 @@ def test_the_command_in_the_message_terminates_a_control_plane_node_that_is_in_t
     assert plan(aws, cluster)["stage"] == "planned"
 
 
+def test_without_any_group_nothing_offers_to_terminate_a_node(aws):
+    """The nodes of Spotinst are in no autoscaling group."""
+    cluster = aws.cluster()
+    cluster.back_up()
+    aws.autoscaling.autoscaling_groups.clear()
+    refused = refusal(plan, aws, cluster)
+    assert refused.type == "ControlPlaneNotReplaceable"
+    for text in (refused.message, aws.invoke("audit", {})["text"]):
+        assert "There is no autoscaling group" in text and "terminate-instances" not in text
+
+
 def test_a_group_that_may_not_launch_is_refused_even_if_no_control_plane_node_runs(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()

@@ -117,13 +117,15 @@ fn check_attachments(inventory: &Inventory, is_own: impl Fn(&VolumeId) -> bool) 
 fn obstacles(plan: &Plan, inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<Obstacle> {
     let groups = &inventory.groups;
     let mut obstacles = Vec::new();
-    if !groups.iter().any(|group| group.runs_etcd) {
+    let has_any_group = groups.iter().any(|group| group.runs_etcd);
+    if !has_any_group {
         obstacles.push(Obstacle::NoGroup);
     }
     obstacles.extend(protected.iter().cloned().map(Obstacle::Protected));
     for (id, node) in &inventory.control_plane_nodes {
         let has_group = groups.iter().any(|group| group.instances.contains(id));
-        if !node.is_terminating && node.runs_etcd && !has_group {
+        // Without any group, the advice would be to terminate the whole control plane.
+        if has_any_group && !node.is_terminating && node.runs_etcd && !has_group {
             obstacles.push(Obstacle::WithoutGroup(id.clone()));
         }
     }
