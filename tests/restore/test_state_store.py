@@ -265,6 +265,17 @@ def test_a_restore_that_etcd_manager_would_undo_is_refused(aws, cluster, tmp_pat
     assert any("etcd-cluster-spec of main" in warning for warning in answer["warnings"])
 
 
+def test_the_objects_that_stand_for_folders_are_no_private_keys(aws, cluster):
+    s3, keys = Store(aws, cluster).s3, f"{cluster.name}/pki/private/"
+    for folder in ("", "kubernetes-ca/"):
+        s3.put_object(Bucket=BUCKET, Key=keys + folder)
+    assert plan(aws, cluster, settings=SETTINGS)["stage"] == "planned"
+    s3.delete_object(Bucket=BUCKET, Key=f"{keys}kubernetes-ca/keyset.yaml")
+    audit = aws.invoke("audit", {}, settings=SETTINGS)
+    assert audit["clusters"][0]["restorable"] is False and "no private keys" in audit["text"]
+    assert refusal(plan, aws, cluster, settings=SETTINGS).type == "StateStoreUnsafe"
+
+
 @pytest.mark.parametrize("missing", ["bucket", "private keys"])
 def test_a_restore_is_refused_if_new_control_plane_nodes_could_not_boot(aws, cluster, missing):
     cluster.back_up()

@@ -72,7 +72,11 @@ async fn read_one(
     let home = store.join(cluster.as_str());
     let mut warnings = Vec::new();
     let private_keys = home.join("pki/private");
-    let (spec, keys) = tokio::join!(read_spec(aws, &home), s3::list(aws, &private_keys, ""));
+    let (spec, mut keys) = tokio::join!(read_spec(aws, &home), s3::list(aws, &private_keys, ""));
+    if let Ok(keys) = &mut keys {
+        // Some tools make an empty object for each folder, which stays when the keys are deleted.
+        keys.retain(|name, _| !name.is_empty() && !name.ends_with('/'));
+    }
     let spec = spec.unwrap_or_else(|warning| {
         warnings.push(*warning);
         None
