@@ -158,8 +158,18 @@ def test_a_backup_from_before_an_upgrade_gets_the_steps_in_the_right_order(aws, 
     for backup in backups:
         [warning] = ask(aws, cluster, "plan", backup=backup)["warnings"]
         assert all(version in warning for version in (["1.33", "1.34"] if etcd == "3.5.21" else ["3.5", "3.6"]))
-        assert "Before you restore, give kops the old version, without a rolling update" in warning
+        assert "first give kops the old version, without a rolling update, and then restore" in warning
         assert warning.endswith("explain failed-upgrade")
+
+
+def test_a_restore_during_an_upgrade_does_not_look_like_a_mistake(aws):
+    cluster = cluster_with_store(aws)
+    cluster.write_spec(STORE, etcd="3.6.12")
+    cluster.lose_volumes()
+    done = aws.restore({"cluster": cluster.name})
+    [warning] = done["warnings"]
+    assert done["stage"] == "done" and "nodes start the newer version. Only if you want to go back" in warning
+    assert "Before you restore" not in warning and "must be replaced" not in warning
 
 
 def test_the_version_of_etcd_in_a_backup_of_kops_is_the_one_that_ran(aws):

@@ -94,8 +94,9 @@ impl Warning {
             Self::Backup(warning) => warning.text(&event.request(shell)),
             Self::StateStore(warning) => warning.text(shell),
             Self::OlderThanSpec(differences) => advice!(
-                "The cluster was upgraded since the backup: {differences}. Before you restore, give kops the old \
-                 version, without a rolling update. Otherwise etcd loses its revision, and all nodes must be replaced."
+                "The cluster was upgraded since the backup: {differences}. The new control-plane nodes start the \
+                 newer version. Only if you want to go back: first give kops the old version, without a rolling \
+                 update, and then restore. A later downgrade sets etcd's revision back."
             )
             .topic("failed-upgrade"),
             Self::NewerThanSpec(differences) => advice!(
