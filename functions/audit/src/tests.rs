@@ -899,14 +899,14 @@ fn advice_on_lost_volumes() {
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b"])), @"
     CRITICAL  k8s  volume_missing
     main/b of k8s has no volume.
-    The other members have all the data, so don't restore. Replace the member before another one fails.
+    The other members have all the data, so don't restore while kubectl works. Replace the member before another one fails.
     More: etcd-backup explain one-lost-member
     ");
     assert_snapshot!(text("a,b,c,d,e", |account| lose(account, &["vol-main-b", "vol-main-d"])), @"
     CRITICAL  k8s  volume_missing
     main/b of k8s has no volume.
     The same applies to main/d.
-    The other members have all the data, so don't restore. Replace the member before another one fails.
+    The other members have all the data, so don't restore while kubectl works. Replace the member before another one fails.
     More: etcd-backup explain one-lost-member
     ");
     assert_snapshot!(text("a,b,c", |account| lose(account, &["vol-main-b", "vol-main-c", "vol-events-c"])), @"

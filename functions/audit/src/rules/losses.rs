@@ -142,7 +142,9 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     let commands =
         failed.filter_map(|member| Some(remove_from_cluster(context, cluster.volume_of(member)?))).collect_vec();
     let advice = if commands.is_empty() {
-        "The other members have all the data, so don't restore. Replace the member before another one fails.".into()
+        "The other members have all the data, so don't restore while kubectl works. Replace the member before another \
+         one fails."
+            .into()
     } else {
         advice!("kops takes a failed volume for a working one. Remove its tags, and audit again:").commands(commands)
     };
