@@ -144,7 +144,12 @@ fn zones_of(situation: &Situation, keys: &BTreeSet<MemberKey>) -> Result<BTreeMa
             let zone = like_main.or_else(|| earlier_zone(situation, key))?;
             Some((key.member.clone(), zone))
         });
-        for (member, zone) in zones::assign(&names, &requested, &earlier.collect(), groups)? {
+        // A removed member must not take the node of its successor, unless that has no snapshot to copy.
+        let preferred = |member: &str| {
+            let key = MemberKey::new(name.as_str(), member);
+            situation.member_spec(&key).is_some() && situation.copies().is_none_or(|all| all.contains_key(&key))
+        };
+        for (member, zone) in zones::assign(&names, preferred, &requested, &earlier.collect(), groups)? {
             zones.insert(MemberKey::new(name.as_str(), &member), zone);
         }
     }

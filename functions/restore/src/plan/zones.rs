@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::cluster::ControlPlaneGroup;
 use etcd_backup_core::restore::Problem;
+use itertools::Itertools;
 use smol_str::SmolStr;
 
 /// The zone of each control-plane node that autoscaling groups launch. A zone may have several control-plane nodes.
@@ -19,13 +20,14 @@ pub fn of_control_plane(groups: &[ControlPlaneGroup]) -> Vec<&str> {
 /// Gives each member the zone of a control-plane node.
 ///
 /// This is the zone in the event, or the one that it had (`old`), or the one in the member's name, or any that is left.
-/// A member without a control-plane node isn't in the result.
+/// The members that are `preferred` choose first. A member without a control-plane node isn't in the result.
 ///
 /// # Errors
 ///
 /// If the event names a member or a zone that doesn't exist, or if there are no autoscaling groups to choose from.
 pub fn assign(
     members: &BTreeSet<SmolStr>,
+    preferred: impl Fn(&str) -> bool,
     requested: &BTreeMap<String, String>,
     old: &BTreeMap<SmolStr, String>,
     groups: &[ControlPlaneGroup],
@@ -57,7 +59,7 @@ pub fn assign(
     }
     let of_old: &dyn Fn(&str, &str) -> bool = &|name, zone| old.get(name).is_some_and(|old| old == zone);
     for rule in [of_old, &is_in_name, &|_, _| true] {
-        for name in members {
+        for name in members.iter().sorted_by_key(|name| !preferred(name)) {
             if !zones.contains_key(name)
                 && let Some(index) = free.iter().position(|zone| rule(name, zone))
             {
@@ -94,7 +96,7 @@ mod tests {
         };
         let members = members.split(' ').map(SmolStr::from).collect();
         let old = pairs(old).into_iter().map(|(name, zone)| (name.into(), zone));
-        match assign(&members, &pairs(requested), &old.collect(), groups) {
+        match assign(&members, |name| name == "new", &pairs(requested), &old.collect(), groups) {
             Ok(zones) => zones.iter().map(|(name, zone)| format!("{name}={zone}")).collect::<Vec<_>>().join(" "),
             Err(problem) => <&str>::from(problem.kind()).to_owned(),
         }
@@ -115,6 +117,10 @@ mod tests {
             // Two control-plane nodes were removed, or moved to other zones.
             ("a b c", old, "", &[group("z1b", 1)], "b=z1b"),
             ("a b c", old, "", &[group("z1d", 1), group("z1b", 1)], "a=z1d b=z1b"),
+            // `new` is in kops's spec, and has taken the place of c.
+            ("a b c new", "a=z1a b=z1b c=z1c new=z1c", "", &three, "a=z1a b=z1b new=z1c"),
+            ("c new", "", "", &[group("z1a", 1)], "new=z1a"),
+            ("c new", "c=z1c new=z1c", "c=z1c", &[group("z1c", 1)], "c=z1c"),
             // All control-plane nodes are in one zone, or in one group.
             ("a b c", "", "", &[group("z1a", 3)], "a=z1a b=z1a c=z1a"),
             ("a b c", "", "", &[group("z1a z1b z1c", 3)], "a=z1a b=z1b c=z1c"),
