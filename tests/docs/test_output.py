@@ -6,12 +6,13 @@ import re
 import subprocess
 import textwrap
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from datetime import datetime
 
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.cases import cases
 from harness.command import QUESTION, without_control_codes
 from harness.etcd import Member, free_port
 from harness.history import image, shop
@@ -238,6 +239,7 @@ def test_alerts(aws):
 
 def with_etcdctl(member, script, path="usr/local/bin/etcdctl"):
     """Runs a script after docs/guides/etcdctl.md. `kubectl exec` starts this machine's etcdctl, without TLS."""
+    port = 4002 if member.name.startswith("etcd-events-") else 4001
     spec = {"spec": {"etcdClusters": [{"name": "events", "version": "3.5.21"}, {"name": "main", "version": "3.6.5"}]}}
     _, values, function, *_ = blocks("docs/guides/etcdctl.md")
     stand_ins = f"""
@@ -245,7 +247,7 @@ def with_etcdctl(member, script, path="usr/local/bin/etcdctl"):
     kubectl() {{
       [ "$6" = /opt/etcd-v3.6.5/{path} ] || return 1
       [ "$7" != version ] || return 0
-      [ "$8" = https://127.0.0.1:4001 ] && shift 14 &&
+      [ "$8" = https://127.0.0.1:{port} ] && shift 14 &&
       command etcdctl --endpoints http://127.0.0.1:{member.port} --dial-timeout 60s --command-timeout 60s "$@"
     }}
     """
@@ -262,6 +264,22 @@ def until_it_works(member, script):
             return run.stdout
         time.sleep(0.5)
     pytest.fail(run.stdout)
+
+
+@contextmanager
+def started(directory, names):
+    """The members of a new etcd cluster."""
+    ports = {name: free_port() for name in names}
+    peers = ",".join(f"{name}=https://127.0.0.1:{port + 1}" for name, port in ports.items())
+    with ExitStack() as running:
+        members = []
+        for name, port in ports.items():
+            members.append(Member(name, directory / name, port, options=["--initial-cluster", peers]))
+            running.callback(members[-1].stop)
+        # A member only answers when it has published its name and its address.
+        for member in members:
+            member.revision()
+        yield members
 
 
 def test_one_lost_member(aws, tmp_path):
@@ -295,6 +313,43 @@ def test_one_lost_member(aws, tmp_path):
         running.callback(blank.stop)
         assert len(blank.entries()) == 2
         assert until_it_works(a, health).count("is healthy") == 3
+
+
+@pytest.mark.parametrize(
+    ("members", "staying", "are_nodes_gone"),
+    cases([("abcde", "abc", False)], [("abcde", "abc", True), ("abc", "a", False)]),
+)
+def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
+    """Shrinks a control plane. audit/test_removed_members.py has the rest of the page."""
+    require("etcd", "etcdctl", "jq", "aws")
+    cluster, going = deploy(aws, members=members), members.removeprefix(staying)
+    wait_until(aws, cluster, "22 09:15")
+    with Page(aws, "docs/runbooks/change-members.md") as page:
+        prepare, health, remove, listing, _, _, find, untag, audit = blocks(page.path, "Shrink the control plane")
+        run_bash(aws, f"set -e\n{prepare}")
+        for prefix, port in {"etcd": "", "etcd-events": blocks("docs/guides/etcdctl.md")[-1]}.items():
+            with started(tmp_path, [f"{prefix}-{name}" for name in members]) as etcd:
+                assert until_it_works(etcd[0], port + health).count("is healthy") == len(members)
+                for member in etcd[len(staying) :] if are_nodes_gone else []:
+                    member.stop()
+                for name in going:
+                    page.show("remove", until_it_works(etcd[0], port + remove.replace("etcd-e", f"{prefix}-{name}")))
+                    # If that was the leader, the next request would be lost before the election.
+                    etcd[0].revision()
+                listed = re.findall(rf", {prefix}-(\w),", until_it_works(etcd[0], port + listing))
+                assert sorted(listed) == [*staying]
+                # The nodes go, and a minority of the others may fail.
+                for member in etcd[len(staying) // 2 + 1 :]:
+                    member.stop()
+                etcd[0].put("/registry/afterwards", "x")
+    cluster.delete_groups(going)
+    cluster.update_by_kops(members=staying)
+    cluster.write_spec(STORE, etcd=ETCD)
+    for name in going:
+        for id in run_with_real_cli(find.replace("=e.", f"={name}."), aws.environment_of("person")).split():
+            run_bash(aws, untag.replace("vol-0123456789abcdef0", id))
+    assert cluster.members == [f"{etcd}/{name}" for etcd in ("events", "main") for name in staying]
+    assert run_bash(aws, audit).startswith("OK")
 
 
 def test_etcd_is_full(aws, tmp_path):

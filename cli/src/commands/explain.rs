@@ -23,8 +23,8 @@ const PAGES: [(&str, &[Topic]); 4] = [
     ("Basics", pages!(".": "getting-started", "concepts")),
     (
         "Runbooks",
-        pages!("runbooks": "lost-cluster", "one-lost-member", "undo-a-deletion", "roll-back", "deleted-cluster",
-            "on-purpose", "failed-upgrade", "etcd-is-full", "restore-by-hand", "alerts", "errors"),
+        pages!("runbooks": "lost-cluster", "one-lost-member", "change-members", "undo-a-deletion", "roll-back",
+            "deleted-cluster", "on-purpose", "failed-upgrade", "etcd-is-full", "restore-by-hand", "alerts", "errors"),
     ),
     (
         "Guides",

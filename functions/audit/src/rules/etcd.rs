@@ -114,7 +114,9 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
     );
     if cluster.health.is_removed(own.key) {
         let message = message.and("kops's spec no longer has this member.");
-        return Some(Finding::warning(Kind::EtcdWarning, message, after_removal(context, cluster, own.key)));
+        let latest = newest.iter().max_by_key(|read| read.metadata.data_at)?;
+        let next_step = after_removal(context, cluster, own.key, latest).topic("change-members");
+        return Some(Finding::warning(Kind::EtcdWarning, message, next_step));
     }
     let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
         None => "Find out why no control-plane node has attached its volume.".into(),
@@ -124,15 +126,26 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
 
-/// What to do with the volumes that a removed member has left in all etcd clusters.
-fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey) -> Advice {
+/// What to do about a member that kops's spec no longer has. `latest` is the snapshot with the newest data.
+///
+/// kops doesn't remove a member from etcd, so the quorum may still need its volumes.
+/// Test: `test_the_tags_stay_while_etcd_counts_the_member`.
+fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey, latest: &Read) -> Advice {
     let stores = &cluster.state_store.backup_stores;
     if !cluster.is_running() || stores.iter().any(|store| cluster.is_silent(&store.etcd_cluster, context.now)) {
         return "Keep its volumes as they are until kops makes backups again, because the quorum may need them.".into();
     }
+    if latest.metadata.members.iter().any(|name| *name == removed.member) {
+        return advice!(
+            "The snapshot of {} from {} lists it. So at that time, etcd still counted it for its quorum; remove it \
+             with etcdctl.",
+            latest.key,
+            utc(latest.at)
+        );
+    }
     let own = cluster.etcd.volumes.iter().filter(|(key, _)| key.member == removed.member);
     let left_over = own.filter(|(key, _)| cluster.health.is_removed(key)).flat_map(|(_, volumes)| volumes);
-    advice!("If kubectl works, remove the tags of its volumes. This deletes no data:")
+    advice!("If etcdctl member list lacks it, also for events, remove the tags of its volumes. This deletes no data:")
         .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
 }
 
