@@ -6,7 +6,8 @@ import re
 import pytest
 
 from harness.images import put_on, replaced_image, uid_on
-from harness.restore_helpers import plan, refusal
+from harness.invariants import assert_runs_on, run_commands
+from harness.restore_helpers import calls_of, plan, refusal, when_first
 from harness.stack import STORE, Stack
 
 NAME = "k8s.mycompany.tld"
@@ -69,6 +70,45 @@ def test_a_cluster_is_restored_before_the_rolling_update_for_a_new_etcd_cluster(
     assert aws.restore({"cluster": NAME})["healthy"] and cluster.validate_by_kops(minutes=5)
 
 
+@pytest.mark.parametrize("way_out", ["tag", "delete"])
+def test_the_volumes_of_a_cluster_that_died_long_ago_stop_paging(aws, way_out):
+    dead, ec2 = aws.cluster("old.mycompany.tld", control_plane_nodes=1), aws.boto("ec2")
+    running = aws.cluster(control_plane_nodes=1, zones=("b",))
+    dead.delete_groups("a")
+    aws.advance(days=100)
+    stack = Stack(aws, STATE_STORE="none")
+    running.back_up()
+    assert f"CRITICAL: etcd is down for {dead.name}" in stack.run(minutes=45)
+    if way_out == "tag":
+        ec2.create_tags(Resources=[*dead.volumes.values()], Tags=[{"Key": "etcd-backup", "Value": "off"}])
+    else:
+        dead.lose_volumes()
+        assert aws.command("accept", dead.name, "--yes").returncode == 0
+    assert not [subject for subject in stack.run(hours=1) if subject.startswith("CRITICAL")]
+    assert audit(aws).startswith("OK")
+
+
+@pytest.mark.parametrize("has_kops_run", [False, True])
+def test_volumes_from_the_recycle_bin_need_no_restore(aws, stack, has_kops_run):
+    """The emulation has no Recycle Bin, so the test puts the volumes back."""
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    assert stack.run(minutes=30) == []
+    old = cluster.volumes
+    in_bin = {id: (aws.ec2.volumes[id], dict(aws.ec2.tags[id])) for id in old.values()}
+    cluster.lose_volumes()
+    if has_kops_run:
+        cluster.update_by_kops()
+    assert stack.run(minutes=30) == [f"CRITICAL: volume missing for {NAME}"]
+    for id, (volume, tags) in in_bin.items():
+        aws.ec2.volumes[id], aws.ec2.tags[id] = volume, tags
+    if has_kops_run:
+        run_commands(aws, "\n".join(re.findall(f"To keep (?:{'|'.join(in_bin)}):\n(.*)", audit(aws))))
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(minutes=5)
+    assert_runs_on(aws, cluster, old)
+    assert stack.run(minutes=30) == [f"RESOLVED: volume missing for {NAME}"]
+
+
 def rebuilt(aws, days):
     """A cluster that has a snapshot, and got blank volumes and an empty etcd this many days later."""
     cluster = aws.cluster(control_plane_nodes=1)
@@ -119,6 +159,23 @@ def test_a_mark_for_deletion_can_be_removed_after_a_restore(aws, stack):
     assert "delete-after" in aws.ec2.tags[cluster.volumes["main/a"]]
     aws.boto("ec2").delete_tags(Resources=[cluster.volumes["main/a"]], Tags=mark)
     assert audit(aws).startswith("OK")
+
+
+def test_another_audit_ends_the_false_denial_for_volumes_that_vanished_during_a_check(aws, stack):
+    cluster = stack.add_cluster()
+    when_first(aws, "DescribeImages", cluster.lose_volumes)
+    assert "not authorized" in audit(aws)
+    assert "not authorized" not in audit(aws)
+
+
+def test_the_question_replaces_a_restore_that_the_stack_does_not_know(aws, stack, tmp_path):
+    stack.add_cluster()
+    options = ("restore", NAME, "--local", "--yes", "--state", STORE)
+    colleague = aws.command_in_background(*options, environment={"XDG_STATE_HOME": tmp_path})
+    aws.wait(until=lambda: calls_of(aws, "TerminateInstances"))
+    colleague.kill()
+    assert "RestoreInProgress" in aws.command("restore", NAME, "--yes").stderr
+    assert "is done" in aws.command("restore", NAME, typed=f"{NAME}\n").stdout
 
 
 def test_a_pending_snapshot_is_missing_until_it_is_completed(aws, stack):
