@@ -62,6 +62,7 @@ def test_the_topic_hears_of_a_restore_that_a_person_has_agreed_to_replace(aws, c
 
 def test_yes_replaces_a_restore_that_has_stopped(aws):
     cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    aws.advance(hours=1)
     stopped = stopped_at(aws, cluster, "replacing_control_plane")
     answer = json.loads(
         aws.command("restore", NAME, *EARLIER, "--kms-key", "alias/aws/ebs", "--yes", "-o", "json").stdout

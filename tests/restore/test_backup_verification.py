@@ -120,6 +120,7 @@ def test_a_warning_says_if_a_time_or_a_copy_leads_to_a_backup_from_after_a_loss(
     before = cluster.back_up()["main/a"]
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.back_up()
+    aws.advance(hours=2)
     warning, without_log = plan(aws, cluster, at="2026-11-22T09:00:00Z")["warnings"]
     assert "No snapshot has etcd's log of that time" in without_log
     assert invoke_offered(aws, warning)["backup"]["id"] == before

@@ -228,7 +228,7 @@ def test_a_plan_is_carried_out_as_it_was_shown(aws):
     cluster.back_up()
     planned = plan(aws, cluster)
     assert planned["stage"] == "planned"
-    plan(aws, cluster, at="2026-11-22T09:00:00Z")
+    plan(aws, cluster, at=f"{aws.now:%FT%TZ}")
     assert {call.operation for call in writes(aws)} == {"UpdateItem", "PutItem"}
     aws.advance(minutes=55)
     cluster.back_up()
@@ -285,6 +285,7 @@ def test_a_new_plan_replaces_an_unfinished_restore(aws, operation):
     """AttachVolume isn't a call of the function. It means that control-plane nodes have attached the first volumes."""
     cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
+    aws.advance(hours=2)
     with aws.schedule():
         running = begin(aws, cluster)
         if operation == "AttachVolume":
