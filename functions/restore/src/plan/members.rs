@@ -144,7 +144,8 @@ fn zones_of(situation: &Situation, keys: &BTreeSet<MemberKey>) -> Result<BTreeMa
             let zone = like_main.or_else(|| earlier_zone(situation, key))?;
             Some((key.member.clone(), zone))
         });
-        // A removed member must not take the node of its successor, unless that has no snapshot to copy.
+        // Otherwise a removed member would take the node of its successor in the same zone. With `copy`, a successor
+        // without a snapshot gets no volume, so it isn't preferred.
         let preferred = |member: &str| {
             let key = MemberKey::new(name.as_str(), member);
             situation.member_spec(&key).is_some() && situation.copies().is_none_or(|all| all.contains_key(&key))

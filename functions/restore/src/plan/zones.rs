@@ -20,7 +20,7 @@ pub fn of_control_plane(groups: &[ControlPlaneGroup]) -> Vec<&str> {
 /// Gives each member the zone of a control-plane node.
 ///
 /// This is the zone in the event, or the one that it had (`old`), or the one in the member's name, or any that is left.
-/// The members that are `preferred` choose first. A member without a control-plane node isn't in the result.
+/// In each of these rules, the `preferred` members choose first. A member without a node isn't in the result.
 ///
 /// # Errors
 ///
