@@ -306,6 +306,20 @@ def test_three_of_five_members_that_lose_a_volume_are_restored(aws, stack):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.usefixtures("restore_rules")
+def test_a_cluster_whose_new_members_never_joined_is_restored(aws, stack, cluster):
+    stack.working.clear()
+    cluster.update_by_kops(members="ade")
+    aws.advance(minutes=3)
+    shrink(cluster, "ade")
+    put_on(aws, cluster, {member: None for member in cluster.members if member[-1] in "de"})
+    cluster.back_up()
+    assert not cluster.validate_by_kops(minutes=5)
+    assert aws.command("restore", NAME, "--yes").returncode == 0
+    assert cluster.validate_by_kops(minutes=5) and {member[-1] for member in cluster.members} == {*"ade"}
+
+
+@pytest.mark.exhaustive
 def test_a_backup_and_a_restore_bring_back_the_newer_data_of_a_left_over_volume(aws, stack, tmp_path):
     backups = Backups(aws, tmp_path)
     backups.by_kops(old := Data(1000, aws.now))

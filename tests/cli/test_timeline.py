@@ -344,3 +344,22 @@ def test_nothing_is_missed_whatever_happens_to_the_logs(cluster, seed):
     for name, revision in deletions.items():
         if revision == max(number for number, what in changes.items() if what == ("deleted", name)):
             assert printed[name] == last_texts[name], name
+
+
+def test_a_time_from_a_clock_that_is_ahead_is_accepted_when_it_has_passed(aws, cluster):
+    """This is a known limitation, with its way out."""
+    cluster.wait(seconds=60)
+    for key in ("namespaces/shop", "configmaps/shop/a", "configmaps/shop/b"):
+        cluster.put(key)
+    cluster.wait(seconds=120)
+    before = f"{aws.now - timedelta(seconds=1):%FT%TZ}"
+    cluster.put("namespaces/shop", deletionTimestamp=f"{aws.now + timedelta(minutes=5):%FT%TZ}")
+    cluster.delete("configmaps/shop/a")
+    cluster.wait(seconds=5)
+    cluster.snapshot("a")
+    undelete = ("undelete", cluster.name, "-n", "shop", "--state", cluster.store)
+    [at] = re.findall(r"--at (2\S+Z)", aws.command(*undelete).stderr)
+    assert "in the future" in aws.command(*undelete, "--at", at).stderr
+    assert texts(cluster, f"cm -n shop --at {before}").keys() == {"a", "b"}
+    aws.advance(minutes=5)
+    assert aws.command(*undelete, "--at", at).returncode == 0

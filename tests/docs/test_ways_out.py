@@ -92,7 +92,7 @@ def test_the_volumes_of_a_cluster_that_died_long_ago_stop_paging(aws, way_out):
 def test_volumes_from_the_recycle_bin_need_no_restore(aws, stack, has_kops_run):
     """The emulation has no Recycle Bin, so the test puts the volumes back."""
     cluster = stack.add_cluster(control_plane_nodes=3)
-    assert stack.run(minutes=30) == []
+    assert stack.run(hours=1) == []
     old = cluster.volumes
     in_bin = {id: (aws.ec2.volumes[id], dict(aws.ec2.tags[id])) for id in old.values()}
     cluster.lose_volumes()
@@ -102,6 +102,10 @@ def test_volumes_from_the_recycle_bin_need_no_restore(aws, stack, has_kops_run):
     for id, (volume, tags) in in_bin.items():
         aws.ec2.volumes[id], aws.ec2.tags[id] = volume, tags
     if has_kops_run:
+        s3, created = aws.boto("s3"), cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created")
+        s3.delete_object(**created)
+        assert "state_store_unsafe" in audit(aws)
+        s3.put_object(**created, Body="{}")
         run_commands(aws, "\n".join(re.findall(f"To keep (?:{'|'.join(in_bin)}):\n(.*)", audit(aws))))
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     aws.advance(minutes=5)
