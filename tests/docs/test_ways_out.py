@@ -110,6 +110,8 @@ def test_volumes_from_the_recycle_bin_need_no_restore(aws, stack, has_kops_run):
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     aws.advance(minutes=5)
     assert_runs_on(aws, cluster, old)
+    cluster.back_up_by_kops(STORE)
+    assert audit(aws).startswith("OK")
     assert stack.run(minutes=30) == [f"RESOLVED: volume missing for {NAME}"]
 
 
