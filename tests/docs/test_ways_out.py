@@ -6,8 +6,9 @@ import re
 import pytest
 
 from harness.images import put_on, replaced_image, uid_on
-from harness.invariants import assert_runs_on, run_commands
+from harness.invariants import assert_runs_on
 from harness.restore_helpers import calls_of, plan, refusal, when_first
+from harness.shell import blocks, run_bash, section
 from harness.stack import STORE, Stack
 
 NAME = "k8s.mycompany.tld"
@@ -88,31 +89,48 @@ def test_the_volumes_of_a_cluster_that_died_long_ago_stop_paging(aws, way_out):
     assert audit(aws).startswith("OK")
 
 
-@pytest.mark.parametrize("has_kops_run", [False, True])
-def test_volumes_from_the_recycle_bin_need_no_restore(aws, stack, has_kops_run):
+def audit_allows_the_recycle_bin(aws):
+    """Whether the audit in step 2 of lost-cluster.md looks as that step demands."""
+    step = ("docs/runbooks/lost-cluster.md", "2. Confirm the loss")
+    [(restorable, words)] = re.findall('`RESTORABLE (\\w+)`, "(.*?)", and no other critical finding', section(*step))
+    [command] = blocks(*step)
+    printed = run_bash(aws, f"{command.strip()} || true")
+    [cell] = re.findall(f"RESTORABLE .*\\n{NAME} +(\\S+)", printed)
+    critical = re.findall("^CRITICAL  .*\n(.*)", printed, re.MULTILINE)
+    return cell == restorable and [words in finding for finding in critical] == [True]
+
+
+def test_volumes_from_the_recycle_bin_need_no_restore_after_a_simple_loss(aws, stack):
     """The emulation has no Recycle Bin, so the test puts the volumes back."""
     cluster = stack.add_cluster(control_plane_nodes=3)
     assert stack.run(hours=1) == []
     old = cluster.volumes
     in_bin = {id: (aws.ec2.volumes[id], dict(aws.ec2.tags[id])) for id in old.values()}
     cluster.lose_volumes()
-    if has_kops_run:
-        cluster.update_by_kops()
     assert stack.run(minutes=30) == [f"CRITICAL: volume missing for {NAME}"]
+    assert audit_allows_the_recycle_bin(aws)
     for id, (volume, tags) in in_bin.items():
         aws.ec2.volumes[id], aws.ec2.tags[id] = volume, tags
-    if has_kops_run:
-        s3, created = aws.boto("s3"), cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created")
-        s3.delete_object(**created)
-        assert "state_store_unsafe" in audit(aws)
-        s3.put_object(**created, Body="{}")
-        run_commands(aws, "\n".join(re.findall(f"To keep (?:{'|'.join(in_bin)}):\n(.*)", audit(aws))))
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     aws.advance(minutes=5)
     assert_runs_on(aws, cluster, old)
     cluster.back_up_by_kops(STORE)
     assert audit(aws).startswith("OK")
     assert stack.run(minutes=30) == [f"RESOLVED: volume missing for {NAME}"]
+
+
+@pytest.mark.parametrize("since", ["blank volumes", "a restore", "no etcd-cluster-created"])
+def test_the_audit_rules_out_the_recycle_bin_if_more_has_happened(aws, stack, since):
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    cluster.lose_volumes()
+    assert audit_allows_the_recycle_bin(aws)
+    if since == "blank volumes":
+        cluster.update_by_kops()
+    elif since == "a restore":
+        run(aws, "restore", "--yes")
+    else:
+        aws.boto("s3").delete_object(**cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created"))
+    assert not audit_allows_the_recycle_bin(aws)
 
 
 def rebuilt(aws, days):
