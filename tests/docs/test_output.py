@@ -237,24 +237,34 @@ def test_alerts(aws):
 # Runbooks with a real etcd
 
 
-def with_etcdctl(member, script, path="usr/local/bin/etcdctl"):
+# Where an etcd-manager pod has etcdctl, by kops's manifests. A folder has either etcd's whole image, or its programs.
+PODS = {
+    "images": ["/opt/etcd-v3.5.4/usr/local/bin/etcdctl", "/opt/etcd-v3.6.5/usr/local/bin/etcdctl"],
+    "programs": ["/opt/etcd-v3.5.4/etcdctl", "/opt/etcd-v3.6.5/etcdctl"],
+    "without etcd 3.6": ["/opt/etcd-v3.5.4/etcdctl"],
+}
+
+
+def with_etcdctl(member, script, pod="images", shell="bash"):
     """Runs a script after docs/guides/etcdctl.md. `kubectl exec` starts this machine's etcdctl, without TLS."""
     port = 4002 if member.name.startswith("etcd-events-") else 4001
-    spec = {"spec": {"etcdClusters": [{"name": "events", "version": "3.5.21"}, {"name": "main", "version": "3.6.5"}]}}
     _, values, function, *_ = blocks("docs/guides/etcdctl.md")
-    stand_ins = f"""
-    kops() {{ echo '{json.dumps(spec)}'; }}
+    stand_in = f"""
     kubectl() {{
-      [ "$6" = /opt/etcd-v3.6.5/{path} ] || return 1
-      [ "$7" != version ] || return 0
+      case "$6" in {"|".join(PODS[pod])}) ;; *) echo "$6: no such file or directory" >&2; return 1 ;; esac
+      if [ "$7" = version ]; then command etcdctl version; return; fi
       [ "$8" = https://127.0.0.1:{port} ] && shift 14 &&
       command etcdctl --endpoints http://127.0.0.1:{member.port} --dial-timeout 60s --command-timeout 60s "$@"
     }}
     """
-    command = ["bash", "-e", "-o", "pipefail", "-c", stand_ins + values + function + script]
-    return subprocess.run(
+    command = [shell, "-e", "-o", "pipefail", "-c", stand_in + values + function + script]
+    run = subprocess.run(
         command, env={"PATH": os.environ["PATH"]}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
+    version = re.match("etcdctl version: .*\nAPI version: .*\n", run.stdout)
+    assert version, run.stdout
+    run.stdout = run.stdout.removeprefix(version[0])
+    return run
 
 
 def until_it_works(member, script):
@@ -282,8 +292,17 @@ def started(directory, names):
         yield members
 
 
+def test_etcdctl_is_found_in_each_kind_of_pod(tmp_path, shell):
+    require("etcd", "etcdctl")
+    [try_it] = blocks("docs/guides/etcdctl.md", "3. Try it")
+    with started(tmp_path, ["etcd-a"]) as [etcd]:
+        for pod in PODS:
+            [line] = with_etcdctl(etcd, try_it, pod, shell).stdout.splitlines()
+            assert ", etcd-a," in line, pod
+
+
 def test_one_lost_member(aws, tmp_path):
-    require("etcd", "etcdctl", "jq")
+    require("etcd", "etcdctl")
     cluster = deploy(aws)
     wait_until(aws, cluster, "22 09:15")
     node = cluster.attached()["main/c"]
@@ -321,11 +340,11 @@ def test_one_lost_member(aws, tmp_path):
 )
 def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
     """Shrinks a control plane. audit/test_removed_members.py has the rest of the page."""
-    require("etcd", "etcdctl", "jq", "aws")
+    require("etcd", "etcdctl", "aws")
     cluster, going = deploy(aws, members=members), members.removeprefix(staying)
     wait_until(aws, cluster, "22 09:15")
     with Page(aws, "docs/runbooks/change-members.md") as page:
-        prepare, health, remove, listing, _, _, find, untag, audit = blocks(page.path, "Shrink the control plane")
+        prepare, health, remove, listing, _, _, find, untag, audit, _ = blocks(page.path, "Shrink the control plane")
         run_bash(aws, f"set -e\n{prepare}")
         for prefix, port in {"etcd": "", "etcd-events": blocks("docs/guides/etcdctl.md")[-1]}.items():
             with started(tmp_path, [f"{prefix}-{name}" for name in members]) as etcd:
@@ -358,7 +377,6 @@ def test_etcd_is_full(aws, tmp_path):
         etcd = Member("etcd-a", tmp_path / "etcd", free_port(), options=["--quota-backend-bytes", "1000000"])
         running.callback(etcd.stop)
         etcd.put("/registry/first", "x")
-        assert "etcd-a" in with_etcdctl(etcd, "etcdctl member list", path="etcdctl").stdout
         put = "etcdctl put /registry/large " + "x" * 100_000
         runs = (with_etcdctl(etcd, put) for _ in range(200))
         assert "database space exceeded" in next(run for run in runs if run.returncode).stdout
