@@ -97,7 +97,7 @@ def audit_allows_the_recycle_bin(aws):
     printed = run_bash(aws, f"{command.strip()} || true")
     [cell] = re.findall(f"RESTORABLE .*\\n{NAME} +(\\S+)", printed)
     critical = re.findall("^CRITICAL  .*\n(.*)", printed, re.MULTILINE)
-    return cell == restorable and [words in finding for finding in critical] == [True]
+    return cell == restorable and len(critical) == 1 and words in critical[0]
 
 
 def test_volumes_from_the_recycle_bin_need_no_restore_after_a_simple_loss(aws, stack):
