@@ -114,6 +114,14 @@ def cluster(aws):
     return cluster
 
 
+def test_the_readme_begins_with_the_demo_and_the_tests_and_names_what_ci_runs():
+    heading = "Try it without AWS"
+    assert re.findall("^## (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)[0] == heading
+    assert blocks("README.md", heading) == ["make demo\n", "make test\n"]
+    [in_ci] = re.findall("^make test.*", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert f"`{in_ci}`" in section("README.md", heading)
+
+
 def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, cluster, shell):
     aws.has_stack = False
     _, install, first_commands = blocks("README.md", "Restore a cluster")

@@ -344,7 +344,7 @@ def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
     cluster, going = deploy(aws, members=members), members.removeprefix(staying)
     wait_until(aws, cluster, "22 09:15")
     with Page(aws, "docs/runbooks/change-members.md") as page:
-        prepare, health, remove, listing, _, _, find, untag, audit, _ = blocks(page.path, "Shrink the control plane")
+        prepare, health, remove, listing, _, _, find, untag, audit, *_ = blocks(page.path, "Shrink the control plane")
         run_bash(aws, f"set -e\n{prepare}")
         for prefix, port in {"etcd": "", "etcd-events": blocks("docs/guides/etcdctl.md")[-1]}.items():
             with started(tmp_path, [f"{prefix}-{name}" for name in members]) as etcd:
