@@ -276,6 +276,15 @@ def until_it_works(member, script):
     pytest.fail(run.stdout)
 
 
+def wait_until_the_first_knows_all(members):
+    """A member only answers when it has published its name and its address.
+
+    The first member is then asked again, because it only answers when it has applied what the others have published.
+    """
+    for member in [*members, members[0]]:
+        member.revision()
+
+
 @contextmanager
 def started(directory, names):
     """The members of a new etcd cluster."""
@@ -286,9 +295,7 @@ def started(directory, names):
         for name, port in ports.items():
             members.append(Member(name, directory / name, port, options=["--initial-cluster", peers]))
             running.callback(members[-1].stop)
-        # A member only answers when it has published its name and its address.
-        for member in members:
-            member.revision()
+        wait_until_the_first_knows_all(members)
         yield members
 
 
@@ -319,7 +326,7 @@ def test_one_lost_member(aws, tmp_path):
         run_bash(aws, terminate.replace("i-0123456789abcdef0", node))
         assert_runs_on(aws, cluster, {})
 
-        a, _, c = members = [Member(name, tmp_path / name, port, options=options) for name, port in ports.items()]
+        a, b, c = members = [Member(name, tmp_path / name, port, options=options) for name, port in ports.items()]
         for member in members:
             running.callback(member.stop)
         c.put("/registry/before", "x")
@@ -331,6 +338,7 @@ def test_one_lost_member(aws, tmp_path):
         blank = Member("etcd-c", tmp_path / "blank", c.port, options=[*options, "--initial-cluster-state", "existing"])
         running.callback(blank.stop)
         assert len(blank.entries()) == 2
+        wait_until_the_first_knows_all([a, b, blank])
         assert until_it_works(a, health).count("is healthy") == 3
 
 
