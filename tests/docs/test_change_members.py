@@ -8,7 +8,7 @@ from harness.cases import cases
 from harness.images import put_on, sound_image
 from harness.programs import require
 from harness.shell import blocks, run_bash, run_with_real_cli, section
-from harness.stack import STORE
+from harness.stack import STORE, Stack
 
 NAME = "k8s.mycompany.tld"
 SHRINKING = ("docs/runbooks/change-members.md", "Shrink the control plane")
@@ -88,3 +88,16 @@ def test_step_6_finds_a_missing_file_in_a_backup_store_that_the_functions_may_no
     # Now the change of backupStore is as limits.md demands.
     copy(forgotten, "created")
     assert check_of_step_6(aws) == []
+
+
+def test_step_6_says_to_ignore_what_only_comes_from_the_default_target_tags(aws):
+    cluster = Stack(aws, STATE_STORE="none", TARGET_TAGS="backup=etcd").add_cluster()
+    ec2, volumes = aws.boto("ec2"), list(cluster.volumes.values())
+    ec2.create_tags(Resources=volumes, Tags=[{"Key": "backup", "Value": "etcd"}])
+    ec2.delete_tags(Resources=volumes, Tags=[{"Key": "k8s.io/role/master"}])
+    cluster.write_spec(STORE)
+    aws.advance(days=2)
+    cluster.back_up_by_kops(STORE)
+    [ignored] = re.findall(r"except a `(\w+)` that only `--local` reports", STEP_6)
+    [finding] = check_of_step_6(aws)
+    assert ignored in finding and ignored not in run_bash(aws, AUDIT)
