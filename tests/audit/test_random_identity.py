@@ -66,7 +66,7 @@ class Scenario:
         return json.loads(done.stdout)
 
     def try_first_command(self, text):
-        """A second command may depend on what the first one shows, as after `kubectl get namespaces`."""
+        """A second command may depend on what the first one shows, as after `kubectl get namespace kube-system`."""
         first = re.search(r"^(etcd-backup (?!explain)|kubectl |aws ).*", text, re.MULTILINE)
         if first and first[0].startswith("etcd-backup"):
             line = shlex.split(first[0])[1:]

@@ -105,7 +105,7 @@ def test_the_printed_commands_repair_the_state_store(aws, cluster, tmp_path, los
     assert message in found
     store.follow(text, tmp_path)
     if lost == [CREATED]:
-        assert run_commands(aws, text, "kubectl ") == "get namespaces\n"
+        assert run_commands(aws, text, "kubectl ") == "get namespace kube-system\n"
 
     assert audit(aws)[0] == []
     assert store.read().keys() == healthy.keys()

@@ -124,8 +124,11 @@ fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) ->
         utc(began_at)
     );
     let next_step = advice!("See whether your data is there:")
-        .command(ShellCommand::new("kubectl get namespaces"))
-        .then("If it isn't, this shows how to restore it:")
+        .command(ShellCommand::new("kubectl get namespace kube-system"))
+        .then(
+            "Your data is gone if the answer is NotFound, or younger than the data that you expect. In that case, this \
+             shows how to restore it:",
+        )
         .command(context.shell.plan(&cluster.name))
         .then(context.shell.offer_accept(&cluster.name));
     Some(data_loss(context, cluster, message.into(), next_step))

@@ -33,7 +33,9 @@ use crate::state_store::{BackupStore, KopsBackup};
 /// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 
-/// Why an intact database counts as [`Verification::Damaged`] if no API server has used it. Records have this text.
+/// Why an intact database counts as [`Verification::Damaged`] if it lacks `kube-system`.
+///
+/// No API server has used it, or etcd was emptied under a running one. Records have this text.
 pub const NO_KUBERNETES: &str = "Kubernetes isn't in the database: it has no namespace kube-system.";
 
 /// A backup, whether or not anybody has read it.

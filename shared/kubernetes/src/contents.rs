@@ -23,7 +23,9 @@ const ENCRYPTION_KEYS_MAX: usize = 10;
 /// Only `kubernetes_id` is validated. Check all other texts before you show them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// Whether it has the namespace `kube-system`. Otherwise no API server has ever used it.
+    /// Whether it has the namespace `kube-system`.
+    ///
+    /// Otherwise no API server has used it, or etcd was emptied under a running one.
     pub has_kubernetes: bool,
     pub keys: usize,
     /// The names of the keys that objects are encrypted with. For KMS, this is the name of the provider.

@@ -221,10 +221,12 @@ impl BackupStoreProblem {
                 };
                 Advice::from(write)
                     .commands(self.script(vec![write_created(shell)]))
+                    .then("Then check whether your data is still there:")
+                    .command(ShellCommand::new("kubectl get namespace kube-system"))
                     .then(
-                        "Then check whether your data is still there. If it isn't, restore a backup from before the loss:",
+                        "Your data is gone if the answer is NotFound, or younger than the data that you expect. In \
+                         that case, restore a backup from before the loss.",
                     )
-                    .command(ShellCommand::new("kubectl get namespaces"))
             }
             Flaw::SpecMissing => {
                 advice!("Write both files again, because the other one is probably as old.").and(repair)
@@ -412,8 +414,9 @@ mod tests {
         (prevents a restore) Write the file at once:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created
-        Then check whether your data is still there. If it isn't, restore a backup from before the loss:
-        kubectl get namespaces
+        Then check whether your data is still there:
+        kubectl get namespace kube-system
+        Your data is gone if the answer is NotFound, or younger than the data that you expect. In that case, restore a backup from before the loss.
         "#);
     }
 
