@@ -152,8 +152,9 @@ fn schedule_row(schedule: &Schedule) -> Option<(&'static str, String)> {
 fn locks_will_begin(mode: LockMode) -> String {
     format!(
         "\n\nWhen converge manages the policy, a stack will begin to lock snapshots in the mode {mode}: one of each \
-         cluster every day for up to {DAILY_LOCK_DAYS} days, and the last good one after a loss for {LONG_LOCK_DAYS} \
-         days, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this."
+         cluster every day for up to {DAILY_LOCK_DAYS} days, and the last good one for {LONG_LOCK_DAYS} days after a \
+         loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while \
+         it is locked. The stack's parameter SnapshotLock changes this."
     )
 }
 

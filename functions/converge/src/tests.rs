@@ -453,7 +453,7 @@ fn without_consent_the_plan_says_how_to_continue() {
       update dlm-policy "etcd data lifecycle policy"
         tag managed-by: (none) → etcd-backup
 
-    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one after a loss for 90 days, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
     This waits for your consent:
     - converge adopts resources that existed before it. If Terraform manages them, first remove them from its state. From then on, converge corrects them every hour, and only DLM can use the role.

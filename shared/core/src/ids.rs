@@ -66,9 +66,12 @@ string_id!(
     RestoreId, #[serde(deserialize_with = "read_restore_id")]
 );
 
-/// Whether kops would accept the name of a cluster, an etcd cluster or a member, because it can be part of a DNS name.
+/// Whether the name of a cluster, an etcd cluster or a member is supported.
 ///
-/// Such a name is safe in an EC2 filter and in a message. Tags with other names count as malformed.
+/// It must begin and end with a letter or a digit, so that no command takes it for an option. kops also accepts a
+/// member called `-2a`.
+///
+/// A valid name is safe in an EC2 filter and in a message. Tags with other names count as malformed.
 pub fn is_valid_name(name: &str) -> bool {
     let is_inner = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
     (1..=253).contains(&name.len())
