@@ -7,6 +7,7 @@ import pytest
 
 from harness.images import put_on, replaced_image, uid_on
 from harness.invariants import assert_runs_on
+from harness.lambda_runtime import ROOT
 from harness.restore_helpers import calls_of, plan, refusal, when_first
 from harness.shell import blocks, run_bash, section
 from harness.stack import STORE, Stack
@@ -174,6 +175,19 @@ def test_accept_corrects_a_first_check_that_has_taken_an_old_snapshot(aws):
     assert DOUBT in audit(aws)
     run(aws, "accept", "--yes")
     assert audit(aws).startswith("OK")
+
+
+def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, stack):
+    assert "With a name such as `-2a`, the audit pages" in (ROOT / "docs/reference/limits.md").read_text()
+    cluster = aws.cluster(etcd_clusters=("main",), members=["-2a", "-2b", "-2c"])
+    cluster.write_control_files("my-kops-state")
+    cluster.write_spec(STORE)
+    cluster.back_up()
+    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    assert "main=-2a/-2a,-2b,-2c is malformed" in refusal(plan, aws, cluster).message
+    cluster.lose_volumes()
+    run(aws, "restore", "--yes")
+    assert cluster.members == ["main/a", "main/b", "main/c"]
 
 
 def test_a_mark_for_deletion_can_be_removed_after_a_restore(aws, stack):

@@ -54,6 +54,11 @@ def replaced_image(etcd_cluster: str, members: Iterable[str], member: str) -> Pa
     return _image("replaced" if etcd_cluster == "main" else "events", etcd_cluster, members, member)
 
 
+def emptied_image(members: Iterable[str], member: str) -> Path:
+    """A volume of `main` after etcd was emptied under a running API server. It has some keys, but no `kube-system`."""
+    return _image("events", "main", members, member)
+
+
 def _image(contents: str, etcd_cluster: str, members: Iterable[str], member: str) -> Path:
     """An image in etcd-manager's layout. etcd's own data doesn't depend on the members' names."""
     members = sorted(members)

@@ -32,6 +32,13 @@ class ApiServer:
             kubectl config set-context test --cluster=test --user=test && kubectl config use-context test""")
         self.wait_for("kubectl get --raw /readyz && kubectl get namespace kube-system")
 
+    def empty_etcd(self) -> None:
+        """Like etcd-manager, starts an empty etcd on the same port. The API server goes on running."""
+        self.etcd.stop()
+        self.etcd = Member("etcd-a", self.home / "empty-etcd", self.etcd.port)
+        self._at_end.callback(self.etcd.stop)
+        self.etcd.revision()
+
     def _start(self, command: str) -> None:
         log = self._at_end.enter_context((self.home / f"{command.split()[0]}.log").open("w"))
         process = self._at_end.enter_context(

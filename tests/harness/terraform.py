@@ -9,7 +9,7 @@ from typing import Any
 from harness.programs import require, skip_outside_ci
 
 
-def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., None]:
+def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., str]:
     """Creates the resources in `code`, or else those in fixtures/terraform. Returns a function that runs Terraform."""
     require("terraform")
     shutil.copytree(Path(__file__).parents[1] / "fixtures/terraform", directory, dirs_exist_ok=True)
@@ -20,9 +20,10 @@ def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., 
         environment = aws.environment_of("terraform")
         return subprocess.run(["terraform", *arguments], cwd=directory, env=environment, capture_output=True, text=True)
 
-    def terraform(*arguments: str) -> None:
+    def terraform(*arguments: str) -> str:
         result = run(*arguments)
         assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
 
     init = run("init", "-no-color")
     if init.returncode != 0:

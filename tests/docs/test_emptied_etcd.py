@@ -1,0 +1,115 @@
+"""Follows what alerts.md and the alerts say about an etcd that is emptied under a running API server."""
+
+import re
+from contextlib import ExitStack
+
+import pytest
+
+from harness.cases import cases
+from harness.images import emptied_image, put_on, uid_on, with_other_uid
+from harness.kubernetes import ApiServer
+from harness.programs import require
+from harness.shell import blocks, section
+from harness.stack import STORE, Stack
+
+NAME = "k8s.mycompany.tld"
+ALERTS = "docs/runbooks/alerts.md"
+CREATED = "backups/etcd/main/control/etcd-cluster-created"
+
+
+def empty_etcd(aws, cluster, members):
+    """This is etcd-manager's part. It also writes the file that says when it has created the etcd."""
+    aws.advance(minutes=1)
+    put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
+    aws.boto("s3").put_object(**cluster.file_in(STORE, CREATED), Body="{}")
+
+
+def uids(aws, cluster):
+    return {uid_on(aws.ec2.volumes[id].image) for member, id in cluster.volumes.items() if member.startswith("main/")}
+
+
+def told_after(loss):
+    """What the table of delays says."""
+    [delay] = re.findall(rf"^\| {loss}.*? \| (.*) \|$", section(ALERTS, "When alerts are sent"), re.MULTILINE)
+    return delay
+
+
+def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_path):
+    require("etcd", "kube-apiserver", "kubectl")
+    cluster = stack.add_cluster()
+    aws.advance(days=2)
+    cluster.back_up_by_kops(STORE)
+    aws.boto("s3").delete_object(**cluster.file_in(STORE, CREATED))
+    stack.run(minutes=30)
+    missing = aws.messages[-1]["message"]
+    empty_etcd(aws, cluster, "a")
+    stack.run(minutes=30)
+    replaced = aws.messages[-1]["message"]
+    assert "is missing in the state store" in missing and "may have been replaced" in replaced
+    texts = [missing, replaced, *blocks(ALERTS, "not_restorable")[:1]]
+    [check] = {re.search("^kubectl .*", text, re.MULTILINE)[0] for text in texts}
+
+    with ExitStack() as at_end:
+        kubernetes = ApiServer(tmp_path, at_end)
+
+        def created_at():
+            return kubernetes.run(f"{check} -o 'jsonpath={{..creationTimestamp}}'").stdout
+
+        def shows_a_loss():
+            # The API server may first have to connect to etcd again.
+            kubernetes.wait_for(f"{check} &>answer || grep NotFound answer")
+            return "NotFound" in (tmp_path / "answer").read_text() or created_at() > expected
+
+        expected = created_at()
+        assert not shows_a_loss()
+        kubernetes.empty_etcd()
+        assert shows_a_loss()
+
+
+@pytest.mark.parametrize("members", cases(["a"], ["abc"]))
+def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members):
+    aws.advance(hours=20)
+    cluster = stack.add_cluster(control_plane_nodes=len(members))
+    assert stack.run(minutes=30) == []
+    before = uids(aws, cluster)
+    empty_etcd(aws, cluster, members)
+    [page] = stack.run(minutes=30)
+    assert page.startswith("CRITICAL") and "may have been replaced by an empty one" in stack.text
+
+    # Meanwhile, the daily check reads the empty etcd.
+    assert not [subject for subject in stack.run(hours=3) if subject.startswith("RESOLVED")]
+    assert stack.text.startswith("CRITICAL")
+
+    assert aws.plan_and_restore({"cluster": NAME})["healthy"] and uids(aws, cluster) == before
+    assert [subject for subject in stack.run(minutes=45) if subject.startswith("RESOLVED")]
+
+
+@pytest.mark.parametrize("members", cases(["a"], ["abc"]))
+def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
+    assert "may be only [a warning]" in told_after("etcd was emptied, and there is no state store")
+    [words] = re.findall(r'\| "(.*?)", for the snapshots of most members', section(ALERTS, "not_restorable"))
+    aws.advance(hours=21)
+    stack = Stack(aws, STATE_STORE="none")
+    cluster = stack.add_cluster(control_plane_nodes=len(members))
+    cluster.back_up()
+    assert stack.run(minutes=30) == []
+    before = uids(aws, cluster)
+    empty_etcd(aws, cluster, members)
+    [warning] = stack.run(hours=2, minutes=30)
+    assert warning.startswith("WARNING")
+    [finding] = [found for found in stack.audits[-1]["findings"] if found["kind"] == "not_restorable"]
+    assert finding["message"].count(words) == len(members)
+
+    assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done" and uids(aws, cluster) == before
+
+
+@pytest.mark.exhaustive
+def test_deleted_keys_are_told_with_the_next_daily_check(aws, stack, tmp_path):
+    assert told_after("all keys were deleted") == "up to a day, with the next daily check"
+    cluster = stack.add_cluster()
+    assert stack.run(minutes=30) == []
+    # It is still the same etcd, and the API server creates kube-system again within a minute.
+    put_on(aws, cluster, {"main/a": with_other_uid(aws.ec2.volumes[cluster.volumes["main/a"]].image, tmp_path, 1)})
+    assert stack.run(hours=21, minutes=45) == [] and f"{aws.now:%H:%M}" == "06:45"
+    [page] = stack.run(minutes=30)
+    assert page.startswith("CRITICAL") and "may have lost its data" in stack.text
