@@ -46,8 +46,10 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
     stack.run(minutes=30)
     replaced = aws.messages[-1]["message"]
     assert "is missing in the state store" in missing and "may have been replaced" in replaced
-    texts = [missing, replaced, *blocks(ALERTS, "not_restorable")[:1]]
-    [check] = {re.search("^kubectl .*", text, re.MULTILINE)[0] for text in texts}
+    check = blocks(ALERTS, "not_restorable")[0].strip()
+    assert check in missing.splitlines() and check in replaced.splitlines()
+    for text in (missing, replaced, section(ALERTS, "not_restorable").replace("`", "")):
+        assert "a few times" in text and "each answer is NotFound, or younger than the data that you expect" in text
 
     with ExitStack() as at_end:
         kubernetes = ApiServer(tmp_path, at_end)

@@ -123,11 +123,11 @@ fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) ->
         cluster.name,
         utc(began_at)
     );
-    let next_step = advice!("See whether your data is there:")
+    let next_step = advice!("See whether your data is there. With several control-plane nodes, ask a few times:")
         .command(ShellCommand::new("kubectl get namespace kube-system"))
         .then(
-            "Your data is gone if the answer is NotFound, or younger than the data that you expect. In that case, this \
-             shows how to restore it:",
+            "Your data is gone if each answer is NotFound, or younger than the data that you expect. In that case, \
+             this shows how to restore it:",
         )
         .command(context.shell.plan(&cluster.name))
         .then(context.shell.offer_accept(&cluster.name));

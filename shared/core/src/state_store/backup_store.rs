@@ -221,10 +221,13 @@ impl BackupStoreProblem {
                 };
                 Advice::from(write)
                     .commands(self.script(vec![write_created(shell)]))
-                    .then("Then check whether your data is still there:")
+                    .then(
+                        "Then check whether your data is still there. With several control-plane nodes, ask a few \
+                         times:",
+                    )
                     .command(ShellCommand::new("kubectl get namespace kube-system"))
                     .then(
-                        "Your data is gone if the answer is NotFound, or younger than the data that you expect. In \
+                        "Your data is gone if each answer is NotFound, or younger than the data that you expect. In \
                          that case, restore a backup from before the loss.",
                     )
             }
@@ -414,9 +417,9 @@ mod tests {
         (prevents a restore) Write the file at once:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created
-        Then check whether your data is still there:
+        Then check whether your data is still there. With several control-plane nodes, ask a few times:
         kubectl get namespace kube-system
-        Your data is gone if the answer is NotFound, or younger than the data that you expect. In that case, restore a backup from before the loss.
+        Your data is gone if each answer is NotFound, or younger than the data that you expect. In that case, restore a backup from before the loss.
         "#);
     }
 
