@@ -129,6 +129,11 @@ async fn meet_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_
         let Status { restore_id: id, started_by, backup, .. } = other;
         // If that restore has volumes, the plan has named it without these details.
         plan.warnings.retain(|warning| *warning != Warning::TakesOver(id.clone()).text(&event, &shell));
+        // While etcd starts, its volumes look like those of a finished restore.
+        for wrong in plan.warnings.extract_if(.., |warning| warning.to_string().starts_with(Warning::ALREADY_RESTORED))
+        {
+            plan.text = plan.text.replace(&format!("Warning: {wrong}\n\n"), "");
+        }
         let warning = Warning::Unfinished { id, started_by, backup: backup.id, backup_at: backup.at };
         plan.warnings.insert(0, warning.text(&event, &shell));
         plan.text = format!("Warning: {}\n\n{}", plan.warnings[0], plan.text);

@@ -217,7 +217,7 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
     if plan.surviving_data.is_some() {
         let report = context.report(Action::Restore);
         return Ok(match record.latest() {
-            Some(last) if last.done_at() > Some(report.now - REPEATED_WITHIN) => report.of_plan_after(last, &plan),
+            Some(last) if last.done_at() > Some(report.now - REPEATED_WITHIN) => report.of_plan_after(last, plan),
             _ => report.of_plan(&plan, &plan.state, None),
         });
     }

@@ -168,6 +168,7 @@ async fn attempt(
     let of_image =
         obstacles::check_control_plane(context, &plan, &situation.inventory, |id| plan.has_volume(id)).await?;
     plan.warnings.extend(of_image);
+    plan.warnings.extend(decide::already_restored(&plan, &situation, restores.latest()));
     permissions::check_volumes(aws, &plan, &situation).await?;
     let of_key = permissions::key_warning(aws, &plan, &situation.inventory.snapshots).await;
     plan.warnings.splice(..0, of_key);

@@ -56,13 +56,15 @@ impl Report<'_> {
     }
 
     /// The response to an event that may be a repetition, because the response about this restore was lost.
-    pub fn of_plan_after(self, restore: &Restore, plan: &Plan) -> Status {
+    pub fn of_plan_after(self, restore: &Restore, mut plan: Plan) -> Status {
+        // The text begins with that restore, so the warning would say the same twice.
+        plan.warnings.retain(|warning| !matches!(warning, Warning::AlreadyRestored(_, Some(_))));
         let done = summary::of_restore(restore, Some(&plan.state), None, self);
         let show = self.shell.etcd_backup("status", plan.cluster());
         let first = format!(
             "{done}\n\nTo see its next steps:\n{show}\n\nYou only need the plan below to restore the cluster again."
         );
-        let status = Self { action: Action::Plan, ..self }.of_plan(plan, &plan.state, None);
+        let status = Self { action: Action::Plan, ..self }.of_plan(&plan, &plan.state, None);
         let [summary, text] = [&status.summary, &status.text].map(|rest| format!("{first}\n\n{rest}"));
         Status { action: self.action, summary, text, ..status }
     }

@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{DataToWrite, Plan, Problem, SurvivingData, Warning, fits};
+use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Restore, SurvivingData, Warning, fits};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{BackupStore, CREATED, SPEC, Spec, StateStoreError, minor_version, version};
 use itertools::Itertools;
@@ -19,6 +19,8 @@ use crate::obstacles::check_duplicates;
 
 /// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
 const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
+/// For this time after a restore, a new plan mentions it.
+const RESTORE_MENTIONED_FOR: SignedDuration = SignedDuration::from_hours(24);
 
 /// Makes the plan for a situation.
 ///
@@ -86,6 +88,23 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     }
     check_duplicates(&plan, inventory, |id| plan.has_volume(id), situation.settings)?;
     Ok(plan)
+}
+
+/// A warning for a person who repeats the command, because the restore has finished unseen. `latest` is from the record.
+///
+/// The volumes decide, because the stack and `--local` don't know each other's records.
+pub fn already_restored(plan: &Plan, situation: &Situation, latest: Option<&Restore>) -> Option<Warning> {
+    let restored_at = situation.cluster().restored_at()?;
+    let is_recent = plan.made_at < restored_at + RESTORE_MENTIONED_FOR;
+    let is_in_use = matches!(plan.state, ClusterState::InUse { .. });
+    let names_unfinished = plan.warnings.iter().any(|warning| warning.unfinished_restore().is_some());
+    // A restore takes the snapshots for its rollback after it has created its volumes. Older ones are of another restore.
+    let rolls_it_back = plan.event.named_restore().is_some() && plan.backup.at >= restored_at;
+    if !is_recent || !is_in_use || names_unfinished || rolls_it_back {
+        return None;
+    }
+    let creator = latest.filter(|restore| restore.is_in_use(&plan.state));
+    Some(Warning::AlreadyRestored(restored_at, creator.map(Restore::id).cloned()))
 }
 
 /// Whether the data is known to be of another Kubernetes cluster than the newest good backup, or than those before it.

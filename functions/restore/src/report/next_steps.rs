@@ -189,7 +189,7 @@ fn repairs(drift: &Drift, shell: &Shell) -> Vec<Advice> {
         steps.push(
             advice!(
                 "These volumes of pods have moved since the backup. Detach them, so that Kubernetes attaches them \
-                 again:"
+                 again. Do this only once, because they are in use afterwards:"
             )
             .then(moved.lines(|volume| detach(volume, shell))),
         );

@@ -13,7 +13,7 @@ use crate::backup::{BackupWarning, NoReplay, Unusable};
 use crate::cluster::is_optional;
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
-use crate::format::{list, reported, sanitize, to_the_second};
+use crate::format::{list, reported, sanitize, to_the_second, utc};
 use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::StateStoreWarning;
@@ -54,6 +54,8 @@ pub enum Warning {
         backup: BackupId,
         backup_at: Timestamp,
     },
+    /// When the cluster's volumes were created, and by which restore, if that is the record's latest.
+    AlreadyRestored(Timestamp, Option<RestoreId>),
     // During a restore
     NoRollback(VolumeId, AwsError),
     NotAttached(MemberKey, String),
@@ -63,6 +65,9 @@ pub enum Warning {
 }
 
 impl Warning {
+    /// How the text of [`Self::AlreadyRestored`] begins. A response only has the texts of its warnings.
+    pub const ALREADY_RESTORED: &str = "The cluster was already restored";
+
     /// The restore that the plan would replace, if the warning is about one.
     pub fn unfinished_restore(&self) -> Option<&RestoreId> {
         match self {
@@ -83,6 +88,7 @@ impl Warning {
                 | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
             ) => stage == Stage::Done && !is_drill,
             Self::KeyUnusable(..) => stage == Stage::Done,
+            Self::AlreadyRestored(..) => true,
             _ => false,
         }
     }
@@ -201,6 +207,15 @@ impl Warning {
                 sanitize(&backup.to_string()),
                 to_the_second(*backup_at)
             ),
+            Self::AlreadyRestored(at, id) => advice!(
+                "{}, at {}. If it has the data that you want, don't restore again.",
+                Self::ALREADY_RESTORED,
+                utc(*at)
+            )
+            .then(id.as_ref().map(|id| {
+                advice!("That was the restore {id}. To see its last steps:")
+                    .command(shell.etcd_backup("status", cluster))
+            })),
             Self::NoRollback(volume, error) => advice!(
                 "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, \
                  and restore that:"
