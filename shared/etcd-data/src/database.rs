@@ -88,7 +88,7 @@ impl Summary {
 }
 
 /// Where the value of a key is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Position {
     /// The revision that last changed the key.
     pub revision: u64,

@@ -56,6 +56,11 @@ impl<'a> Key<'a> {
         (self.group, self.plural, self.name) == (None, "namespaces", name)
     }
 
+    /// Whether this is a PersistentVolumeClaim.
+    pub fn is_claim(&self) -> bool {
+        (self.group, self.plural) == (None, "persistentvolumeclaims")
+    }
+
     /// If this is a CustomResourceDefinition, a key without a name of the resource that it defines.
     pub fn defined_resource(&self) -> Option<Self> {
         let is_definition = (self.group, self.plural) == (Some("apiextensions.k8s.io"), "customresourcedefinitions");

@@ -269,7 +269,7 @@ impl<'a, P, E> Related<'a, P, E> {
     /// The volume of a claim.
     fn volume(&mut self, key: &Key, claim: &Value, position: &P) -> Result<Option<Volume>, E> {
         let name = text(&claim["spec"]["volumeName"]);
-        if (key.group, key.plural) != (None, "persistentvolumeclaims") || !is_name(name) {
+        if !key.is_claim() || !is_name(name) {
             return Ok(None);
         }
         let key = format!("{VOLUMES}{name}");

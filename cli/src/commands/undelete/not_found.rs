@@ -70,7 +70,7 @@ impl Report<'_> {
             self.objects.at_end(&key) == Some(AtEnd::Gone) && !deletions.by_key.contains_key(key.as_slice())
         };
         let step = if !deletions.terminating.is_empty() {
-            self.not_yet_deleted()
+            [self.disks_to_save(), self.not_yet_deleted()].concat()
         } else if let Some(name) = self.selection.namespace.as_ref().filter(is_unknown) {
             let name = sanitize(name);
             under(&format!("The backups have no namespace {name}. If the name is right, look further back:"), [earlier])

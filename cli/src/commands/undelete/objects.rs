@@ -1,6 +1,6 @@
 //! Collects the objects that `undelete` chooses from: those that were deleted in some time, or those of one state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::selection::{Selection, Survey};
 use etcd_backup_kubernetes::stamps::Stamps;
 use etcd_backup_kubernetes::undelete::{
-    Deleted, Deletion, Found, is_being_deleted, is_referred_to, namespace_key, needs, select, watches,
+    Deleted, Deletion, Found, Volume, is_being_deleted, is_referred_to, namespace_key, needs, select, watches,
 };
 use etcd_data::ReadError;
 use etcd_data::database::{Database, Keys, Position};
@@ -58,11 +58,14 @@ pub struct Deletions {
     file: File,
 }
 
-/// A namespace that is being deleted in the last state, and still has objects that the person asks for.
+/// A namespace that is being deleted in the last state, and still has claims, or objects that the person asks for.
 pub struct Terminating {
     pub name: String,
     pub since: Timestamp,
     pub objects: usize,
+    pub has_claims: bool,
+    /// The names of the claims whose disks Kubernetes is going to delete, with their volumes.
+    pub disks_to_save: Vec<(String, Volume)>,
 }
 
 /// What the last state has under a key.
@@ -119,7 +122,8 @@ impl Objects {
             let may_be_going = |name| selection.namespace.is_some() || by_key.contains_key(&*namespace_key(name));
             namespace.is_some_and(may_be_going) && !by_key.contains_key(stored)
         };
-        let database = last.database(&|key| is_wanted(key) || may_go_later(key))?;
+        let is_claim = |key: &[u8]| Key::parse(key).is_some_and(|key| key.is_claim());
+        let database = last.database(&|key| is_wanted(key) || may_go_later(key) || is_claim(key))?;
         let last = database.live(&is_wanted)?;
         let mut going = BTreeSet::new();
         let mut terminating = Vec::new();
@@ -129,7 +133,7 @@ impl Objects {
                 continue;
             }
             going.insert(key.clone());
-            if let Some(Key { name, .. }) = Key::parse(key).filter(|key| key.is_namespace(key.name))
+            if let Some(namespace @ Key { name, .. }) = Key::parse(key).filter(|key| key.is_namespace(key.name))
                 && selection.namespace.as_ref().map_or(by_key.contains_key(key), |asked| asked == name)
                 && let Some(since) = Stamps::of(&value).deleted
             {
@@ -137,7 +141,14 @@ impl Objects {
                 let left = database.live(&|key| is_inside(key) && may_go_later(key))?;
                 let found = select(selection, true, &left, &last, &|position| database.value(position), &|_| false)?;
                 let objects = found.offers.len() + found.left_out.len();
-                terminating.extend((objects > 0).then(|| Terminating { name: name.to_owned(), since, objects }));
+                let claims = database.live(&|key| is_inside(key) && is_claim(key))?;
+                let has_claims = !claims.is_empty();
+                let is_asked_for = selection.namespace.is_some()
+                    || selection.matches(&namespace, "Namespace") && selection.matches_labels(&value);
+                if objects > 0 || has_claims && is_asked_for {
+                    let disks_to_save = disks_to_save(&claims, &last, &database)?;
+                    terminating.push(Terminating { name: name.to_owned(), since, objects, has_claims, disks_to_save });
+                }
             }
         }
         Ok(Self {
@@ -183,6 +194,17 @@ impl Objects {
             AtEnd::Gone
         })
     }
+}
+
+/// See [`Terminating::disks_to_save`]. `others` has the volumes of the claims.
+///
+/// The claims count as being deleted, although Kubernetes only marks them when all pods of their namespace are gone
+/// (`OrderedNamespaceDeletion`). Then it is too late for their disks.
+fn disks_to_save(claims: &Keys, others: &Keys, database: &Database) -> Result<Vec<(String, Volume)>, ReadError> {
+    let going: HashSet<&Position> = claims.values().collect();
+    let read = |position: &Position| database.value(position);
+    let found = select(&Selection::default(), false, claims, others, &read, &|position| going.contains(position))?;
+    Ok(found.disks_to_save.into_iter().map(|(claim, volume)| (claim.name.to_owned(), volume)).collect())
 }
 
 fn places(keys: Keys) -> Places {

@@ -88,12 +88,17 @@ impl Report<'_> {
     }
 
     /// This comes first, because a disk is gone as soon as its pod ends.
-    fn disks_to_save(&self) -> Vec<String> {
-        let disks = &self.found.disks_to_save;
+    pub fn disks_to_save(&self) -> Vec<String> {
+        let mut disks = self.found.disks_to_save.iter().map(|(key, volume)| (self.name(key), volume)).collect_vec();
+        for namespace in self.objects.deletions().into_iter().flat_map(|deletions| &deletions.terminating) {
+            let name = &namespace.name;
+            disks.extend(namespace.disks_to_save.iter().map(|(claim, volume)| (format!("{name}/{claim}"), volume)));
+        }
+        let disks = disks.into_iter().unique_by(|(_, volume)| &volume.name).collect_vec();
         if disks.is_empty() {
             return Vec::new();
         }
-        let claims = disks.iter().map(|(key, volume)| sanitize(&format!("{} ({})", self.name(key), volume.disk)));
+        let claims = disks.iter().map(|(claim, volume)| sanitize(&format!("{claim} ({})", volume.disk)));
         let what = format!(
             "These claims are being deleted, but were still bound at the time of this data: {}. Kubernetes deletes \
              their disks when their pods end. To keep the disks, set the reclaim policy Retain now:",
