@@ -14,6 +14,7 @@ use similar::TextDiff;
 use crate::key::Key;
 use crate::object::{Object, decode, metadata, missing_fields_note, yaml};
 use crate::selection::Selection;
+use crate::undelete::is_owned_by_pods;
 
 /// Kubernetes writes the objects of these resources all the time. It also keeps an IPAddress for each Service.
 const SELF_CHANGING: [&str; 5] = ["endpoints", "endpointslices", "events", "ipaddresses", "leases"];
@@ -154,7 +155,8 @@ impl Filter {
         }
         let (old, new) = (before.map(metadata), after.map(metadata));
         let mut sides = new.iter().chain(&old);
-        if hides_objects && sides.clone().all(|side| side.as_ref().is_ok_and(has_controller)) {
+        let is_owned = |metadata: &Value| has_controller(metadata) || key.group.is_some() && is_owned_by_pods(metadata);
+        if hides_objects && sides.clone().all(|side| side.as_ref().is_ok_and(is_owned)) {
             return None;
         }
         let unreadable = sides.next()?.as_ref().err().map(ToString::to_string);

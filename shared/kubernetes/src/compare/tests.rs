@@ -35,6 +35,7 @@ fn only_changes_that_are_worth_it_are_shown() {
     let pair = |path| [widget(path, json!("1")), widget(path, json!("2"))];
     let plain = || widget("spec", json!(1));
     let owned = |controller| widget("metadata.ownerReferences", json!([{"controller": controller}]));
+    let of_pod = || widget("metadata.ownerReferences", json!([{"apiVersion": "v1", "kind": "Pod"}]));
     let terminating = || widget("metadata.deletionTimestamp", json!("2026-11-22T07:30:00Z"));
     let encrypted = |text: &str| Some(format!("k8s:enc:aescbc:v1:key1:{text}").into_bytes());
     // A ConfigMap with the unknown field 15.
@@ -62,6 +63,10 @@ fn only_changes_that_are_worth_it_are_shown() {
         ("", WIDGET, [owned(true), plain()], "Changed"),
         ("widgets", WIDGET, [owned(true), None], "Deleted"),
         ("--all", WIDGET, [None, owned(true)], "Created"),
+        ("", WIDGET, [of_pod(), None], ""),
+        ("widgets", WIDGET, [of_pod(), None], "Deleted"),
+        ("--all", WIDGET, [None, of_pod()], "Created"),
+        ("", "configmaps/shop/a", [of_pod(), None], "Deleted"),
         ("", "leases/shop/a", [None, lease()], ""),
         ("leases", "leases/shop/a", [None, lease()], "Created"),
         ("", "example.com/leases/shop/a", [None, lease()], "Created"),

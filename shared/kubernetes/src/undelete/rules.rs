@@ -28,7 +28,7 @@ pub enum LeftOutReason {
     /// The same for a custom resource.
     #[error("stored in {0}, which its definition no longer serves")]
     VersionNotServed(String),
-    /// It is a custom resource that a controller owns.
+    /// It is a custom resource that a controller or a pod owns, or the claim of an ephemeral volume.
     #[error("its owner creates it again")]
     Owned,
     /// It is a Job, a Pod, or a custom resource like them.
@@ -171,9 +171,14 @@ pub(super) fn reasons_to_leave_out(
     let is_secret = (version, kind) == ("v1", "Secret") || (key.group, key.plural) == (None, "secrets");
     let is_custom = key.group.is_some();
     let deletes_disk = object["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
+    let is_owned = if is_custom {
+        has_controller(object) || is_owned_by_pods(&object["metadata"])
+    } else {
+        is_ephemeral_claim(key, object)
+    };
     let reasons = [
         (!is_served(version, definition)).then(|| LeftOutReason::VersionNotServed(limited(version))),
-        (is_custom && has_controller(object)).then_some(LeftOutReason::Owned),
+        is_owned.then_some(LeftOutReason::Owned),
         is_going(&object["metadata"]).then_some(LeftOutReason::BeingDeleted),
         is_removed(version, kind).then(|| LeftOutReason::VersionRemoved(limited(version))),
         is_finished(key, object).then_some(LeftOutReason::Finished),
@@ -195,6 +200,25 @@ pub(super) fn is_terminating(metadata: &Value) -> bool {
 
 fn has_controller(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
+}
+
+/// Whether an object has owners, and all are pods. A pod owns its CiliumEndpoint, but not as its controller.
+pub(crate) fn is_owned_by_pods(metadata: &Value) -> bool {
+    metadata["ownerReferences"].as_array().is_some_and(|owners| !owners.is_empty() && owners.iter().all(is_pod))
+}
+
+/// Whether this is the claim `POD-VOLUME` of a generic ephemeral volume. A new pod refuses one that it doesn't own.
+///
+/// The name keeps a StatefulSet from losing its claim `data-db-1`, which the pod owns with `whenScaled: Delete`.
+fn is_ephemeral_claim(key: &Key, object: &Value) -> bool {
+    let is_its_pod = |owner: &Value| {
+        owner["controller"] == true && is_pod(owner) && key.name.starts_with(&format!("{}-", text(&owner["name"])))
+    };
+    key.is_claim() && items(&object["metadata"]["ownerReferences"]).any(is_its_pod)
+}
+
+fn is_pod(owner: &Value) -> bool {
+    owner["apiVersion"] == "v1" && owner["kind"] == "Pod"
 }
 
 fn is_finished(key: &Key, object: &Value) -> bool {

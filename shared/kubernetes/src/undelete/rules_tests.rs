@@ -62,6 +62,33 @@ fn objects_are_left_out_unless_they_are_named() {
 }
 
 #[test]
+fn what_belonged_to_a_pod_is_left_out_unless_it_is_named() {
+    let owner = |version, kind, controller| json!({"apiVersion": version, "kind": kind, "name": "db-1", "controller": controller});
+    let (pod, controlling_pod) = (owner("v1", "Pod", false), owner("v1", "Pod", true));
+    let (claim, endpoint) = ("persistentvolumeclaims", "cilium.io/ciliumendpoints");
+    for (resource, name, owners, is_left_out) in [
+        (claim, "db-1-scratch", json!([controlling_pod]), true),
+        // A StatefulSet's own claim, with `whenScaled: Delete`.
+        (claim, "data-db-1", json!([controlling_pod]), false),
+        (claim, "db-10-scratch", json!([controlling_pod]), false),
+        (claim, "db-1-scratch", json!([pod]), false),
+        (claim, "db-1-scratch", json!([owner("apps/v1", "StatefulSet", true)]), false),
+        ("configmaps", "db-1-lock", json!([controlling_pod]), false),
+        (endpoint, "db-1", json!([pod]), true),
+        (endpoint, "db-1", json!([pod, pod]), true),
+        (endpoint, "db-1", json!([]), false),
+        (endpoint, "db-1", json!([pod, owner("v1", "Node", false)]), false),
+        (endpoint, "db-1", json!([owner("example.com/v1", "Pod", false)]), false),
+    ] {
+        let (key, plural) = (format!("{resource}/shop/{name}"), resource.rsplit('/').next().unwrap());
+        let objects = [(key.as_str(), json!({"metadata": {"ownerReferences": owners}}))];
+        let expected = if is_left_out { "its owner creates it again" } else { "printed" };
+        assert_eq!(outcome(&objects, plural), expected, "{objects:?}");
+        assert!(outcome(&objects, &format!("{plural}/{name}")).starts_with("printed"), "{objects:?}");
+    }
+}
+
+#[test]
 fn the_disk_of_a_claim_that_is_still_bound_can_be_saved() {
     let deleted = ("/claim/gone", json!(true));
     let terminating = ("/claim/metadata/deletionTimestamp", json!("2026-11-22T06:04:11Z"));
