@@ -81,7 +81,7 @@ pub fn is_valid_name(name: &str) -> bool {
 }
 
 impl ClusterName {
-    /// Whether kops would accept the name.
+    /// Whether the name is supported. See [`is_valid_name`].
     pub fn is_valid(&self) -> bool {
         is_valid_name(self.as_str())
     }
@@ -218,7 +218,7 @@ impl MemberKey {
         self.etcd_cluster.is_main()
     }
 
-    /// Whether kops would accept both names.
+    /// Whether both names are supported. See [`is_valid_name`].
     pub fn is_valid(&self) -> bool {
         is_valid_name(self.etcd_cluster.as_str()) && is_valid_name(&self.member)
     }

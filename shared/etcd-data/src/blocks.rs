@@ -19,6 +19,7 @@ struct Block {
     contents: Vec<u8>,
     known_bytes: usize,
     /// Whether it has part of a file or of the filesystem's structures, even if that part has only zeros.
+    /// The journal's empty body and the unused ends of inode tables don't count: mkext4 passes them as unused space.
     is_used: bool,
 }
 

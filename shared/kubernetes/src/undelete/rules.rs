@@ -1,6 +1,6 @@
 //! Which objects can be created again, and which of their fields must go.
 //!
-//! tests/fixtures/kubernetes-objects/README.md has the sources, and what was tried on a real API server.
+//! `tests/e2e/test_api_server.py` gives the printed objects to a real API server.
 
 use std::fmt;
 
