@@ -5,13 +5,15 @@ import re
 
 import pytest
 
+from harness.command import CTRL_C, QUESTION
 from harness.invariants import assert_runs_on
-from harness.restore_helpers import changes, when_first
+from harness.pages import FIRST_RESTORE
+from harness.restore_helpers import calls_of, changes, when_first
 from harness.shell import blocks, run_bash, section
 
 RUNBOOK = "docs/runbooks/lost-cluster.md"
 [PREPARE] = blocks(RUNBOOK, "1. Prepare")
-AUDIT, RESTORE, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:4]]
+AUDIT, RESTORE, RESUME, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:5]]
 [AT] = re.findall("`(--at .*?)`", section(RUNBOOK, "3. Read the plan"))
 TYPED = "k8s.mycompany.tld\n"
 
@@ -65,6 +67,33 @@ def test_a_restore_of_the_stack_is_shown_although_answers_get_lost(aws, cluster)
     [done] = re.findall(r"The restore r-\w+ of \S+ is done", printed)
     assert_runs_on(aws, cluster, {})
     assert done in run_bash(aws, WATCH)
+
+
+@pytest.mark.parametrize("state", ["running", "paused", "done", "never begun"])
+def test_an_interrupted_restore_replaces_the_nodes_once(aws, cluster, restore_rules, state):
+    local = " --local" if state == "paused" else ""
+    nodes, environment = cluster.control_plane_nodes, {"KOPS_STATE_STORE": aws.settings["STATE_STORE"]}
+    _, *arguments = (last_command_in(RESTORE) + local).split()
+    run = aws.command_in_background(*arguments, terminal=True, environment=environment)
+    run.wait_for(QUESTION)
+    [id] = re.findall(r"Plan (r-\w+)", run.stdout)
+    if state != "never begun":
+        run.type(TYPED)
+        aws.wait(until=lambda: calls_of(aws, "TerminateInstances"))
+    if state == "paused":
+        run.type(CTRL_C)
+        run.result()
+    run.kill()
+    if state == "done":
+        aws.finish_restore(cluster.name)
+
+    printed = run_bash(aws, RESUME.replace(FIRST_RESTORE, id).rstrip() + local, typed=TYPED)
+    done = f"The restore {id} of {cluster.name} is done"
+    first = {"running": "has been running", "paused": "is paused", "done": done, "never begun": f"Plan {id}"}[state]
+    assert first in printed and done in printed and (QUESTION in printed) == (state != "done")
+    assert done in run_bash(aws, WATCH.rstrip() + local)
+    assert [call.parameters["InstanceIds"] for call in calls_of(aws, "TerminateInstances")] == [nodes]
+    assert_runs_on(aws, cluster, {})
 
 
 def test_a_plan_that_takes_long_is_shown(aws):

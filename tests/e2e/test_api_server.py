@@ -17,6 +17,7 @@ from harness.kubernetes import ApiServer
 from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.recording import snapshot_now, volume_of
+from harness.shell import blocks, section
 
 PROGRAMS = ("etcd", "etcdctl", "kube-apiserver", "kube-controller-manager", "kubectl")
 
@@ -499,6 +500,104 @@ def test_the_disk_of_a_claim_that_a_pod_still_uses_is_saved(k8s):
     k8s.paste("kubectl patch")
     assert k8s.get("pv used", "{.spec.persistentVolumeReclaimPolicy}") == "Retain"
     k8s.run("kubectl -n mill delete pod app --force && kubectl -n mill delete pvc --all && kubectl delete pv used")
+
+
+def delete_a_namespace_whose_pod_hangs(aws, k8s, name: str, tmp_path: Path) -> Any:
+    """Returns the cluster. The disk is the folder `disk`, which the controller manager can delete if it is below /tmp."""
+    (tmp_path / "disk").mkdir()
+    disk = volume(name, "Delete", csi=None, hostPath={"path": str(tmp_path / "disk")}, storageClassName=name)
+    spec = {"nodeName": name, "terminationGracePeriodSeconds": 1, "containers": [{"name": "db", "image": "postgres"}]}
+    scratch = {"spec": claim("", "", storageClassName="none")["spec"]}
+    spec["volumes"] = [{"name": "scratch", "ephemeral": {"volumeClaimTemplate": scratch}}]
+    pods = {
+        "selector": {"matchLabels": {"app": "db"}},
+        "template": {"metadata": {"labels": {"app": "db"}}, "spec": spec},
+        "volumeClaimTemplates": [claim("data", "", storageClassName=name)],
+    }
+    # The node has no kubelet, so nothing ends the pod.
+    k8s.apply(new("v1 Namespace", name), new("v1 Node", name), disk, verb="create")
+    k8s.apply(new("apps/v1 StatefulSet", "db", name, spec=pods), verb="create")
+    k8s.wait_until(f"-n {name} pvc data-db-0 db-0-scratch", "{.items[*].status.phase}", "Bound Pending")
+    cluster = aws.cluster(etcd_clusters=("main",), control_plane_nodes=1)
+    k8s.back_up_in(aws, cluster, tmp_path)
+    k8s.run(f"kubectl delete namespace {name} --wait=false")
+    k8s.wait_for(f"kubectl -n {name} get pod db-0 | grep Terminating")
+    return cluster
+
+
+def end_the_pod(k8s, name: str) -> None:
+    k8s.run(f"kubectl -n {name} delete pod db-0 --force")
+    k8s.wait_for(f"kubectl wait --for=delete namespace/{name}")
+    k8s.wait_for(f"! kubectl get pv {name} | grep Bound")
+
+
+def assert_the_claim_has_its_disk(k8s, name: str, tmp_path: Path) -> None:
+    k8s.wait_until(f"-n {name} pvc data-db-0", "{.status.phase} {.spec.volumeName}", f"Bound {name}")
+    assert (tmp_path / "disk").exists()
+    k8s.wait_until(f"-n {name} pvc db-0-scratch", "{.metadata.ownerReferences[*].name}", "db-0")
+    k8s.run(f"kubectl delete node {name}")
+
+
+def test_the_runbook_saves_the_disk_of_a_namespace_whose_pod_hangs(aws, k8s, tmp_path):
+    page = "docs/runbooks/undo-a-deletion.md"
+    [backup] = blocks(page, "1. Take a backup now")
+    step_1 = blocks(page).index(backup)
+    history, undelete, create = blocks(page)[step_1 + 1 :][:3]
+    cluster = delete_a_namespace_whose_pod_hangs(aws, k8s, "blog", tmp_path)
+
+    saved = k8s.run("".join(blocks(page)[:step_1])).stdout
+    k8s.back_up_in(aws, cluster, tmp_path)
+    assert "still terminating" in k8s.run(history).stdout
+    said = k8s.run(undelete).stderr
+    end_the_pod(k8s, "blog")
+    assert k8s.get("pv blog", "{.status.phase}") == "Released" and saved == "persistentvolume/blog patched\n"
+    assert "still has claims" in said and "--at" not in said
+
+    assert "begin again at step 1, with a `--since`" in section(page, "Other kinds of mistakes")
+    k8s.back_up_in(aws, cluster, tmp_path)
+    k8s.undelete(undelete.partition(cluster.name)[2].replace(" > ", " --since 2h > "))
+    k8s.run(create)
+    k8s.paste("kubectl patch")
+    assert_the_claim_has_its_disk(k8s, "blog", tmp_path)
+
+
+def test_the_notes_of_undelete_save_the_disk_of_a_namespace_whose_pod_hangs(aws, k8s, tmp_path):
+    cluster = delete_a_namespace_whose_pod_hangs(aws, k8s, "wiki", tmp_path)
+    k8s.back_up_in(aws, cluster, tmp_path)
+    for arguments in ("", "namespace/wiki", "statefulsets -n wiki || true", "-n wiki"):
+        said = k8s.undelete(arguments)
+        assert said.count("kubectl patch pv wiki -p") == 1 and "--at" not in said, said
+    assert said.index("kubectl patch") < said.index("wait until")
+    k8s.paste("kubectl patch pv wiki -p")
+    backup, again = k8s.lines("etcd-backup")
+    assert backup.startswith(f"etcd-backup backup {cluster.name}")
+
+    end_the_pod(k8s, "wiki")
+    k8s.back_up_in(aws, cluster, tmp_path)
+    said = k8s.undelete(f"{again.partition(cluster.name)[2]} | kubectl create -f -")
+    assert "db-0-scratch (its owner creates it again)" in said
+    k8s.paste("kubectl patch")
+    assert_the_claim_has_its_disk(k8s, "wiki", tmp_path)
+
+
+def test_the_claim_of_a_stateful_set_that_was_scaled_down_comes_back(k8s):
+    """With `whenScaled: Delete`, Kubernetes makes the pod the owner of its claim, and then deletes the pod."""
+    [pods] = [object for object in application("queue") if object["kind"] == "StatefulSet"]
+    pods["spec"] |= {
+        "replicas": 2,
+        "podManagementPolicy": "Parallel",
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+        "volumeClaimTemplates": [claim("data", "", storageClassName="none")],
+    }
+    pods["spec"]["template"]["metadata"]["finalizers"] = ["example.com/slow"]
+    k8s.apply(new("v1 Namespace", "queue"), new("v1 ServiceAccount", "web", "queue"), pods, verb="create")
+    k8s.wait_for("kubectl -n queue get pod/web-1 pvc/data-web-1")
+    k8s.run("kubectl -n queue scale statefulset web --replicas=1")
+    k8s.wait_until("-n queue pvc data-web-1", "{.metadata.ownerReferences[*].kind}", "Pod")
+    k8s.back_up()
+    k8s.run("""kubectl -n queue patch pod web-1 -p '{"metadata":{"finalizers":null}}'""")
+    k8s.wait_for("kubectl -n queue wait --for=delete pvc/data-web-1")
+    assert k8s.create("pvc -n queue", status=1) == ["persistentvolumeclaim/data-web-1"]  # The other one still exists.
 
 
 def test_a_definition_from_before_v1_is_accepted_and_drops_no_field(k8s):

@@ -1,0 +1,120 @@
+"""A plan says that the cluster was restored in the last 24 hours."""
+
+import json
+
+import pytest
+
+from harness.command import QUESTION, without_control_codes
+from harness.invariants import assert_runs_on, invoke_offered, volumes_of
+from harness.restore_helpers import calls_of, small_cluster, status_of, stopped_at
+
+pytestmark = pytest.mark.usefixtures("restore_rules")
+
+NAME = "k8s.mycompany.tld"
+ALREADY = "The cluster was already restored"
+LOCAL = ("--local",)
+
+
+@pytest.fixture
+def cluster(aws):
+    return small_cluster(aws)
+
+
+def restore(aws, *options):
+    run = aws.command("restore", NAME, *options, "-o", "json")
+    assert run.returncode == 0, run
+    return json.loads(run.stdout)
+
+
+def warnings(aws, *options):
+    plan = restore(aws, *options, "--dry-run")
+    found = [warning for warning in plan["warnings"] if ALREADY in warning]
+    assert plan["stage"] == "planned" and plan["text"].count(ALREADY) == len(found)
+    return found
+
+
+def test_it_stands_before_the_question_after_a_dropped_connection(aws, cluster):
+    assert not warnings(aws)
+    run = aws.command_in_background("restore", NAME, "--yes")
+    aws.wait(until=lambda: calls_of(aws, "StartSnapshot"))
+    run.kill()
+    done = aws.finish_restore(NAME)
+
+    for options in ((), ("--id", restore(aws, "--dry-run")["restore_id"])):
+        screen = without_control_codes(aws.command("restore", NAME, *options, typed="no\n").stdout)
+        assert screen.index(ALREADY) < screen.index(done["restore_id"]) < screen.index(QUESTION)
+    assert len(calls_of(aws, "TerminateInstances")) == 1
+
+
+@pytest.mark.parametrize(
+    ("has_stack", "first", "second"), [(True, (), ()), (True, (), LOCAL), (True, LOCAL, ()), (False, (), ())]
+)
+def test_the_volumes_decide_and_the_record_names_the_restore(aws, cluster, has_stack, first, second):
+    aws.has_stack = has_stack
+    done = restore(aws, *first, "--yes")
+    [created] = calls_of(aws, "CreateVolume")
+    aws.advance(hours=3)
+
+    [warning] = warnings(aws, *second)
+    sentences = f"{ALREADY}, at {created.at:%F %R} UTC. If it has the data that you want, don't restore again."
+    if first == second:
+        assert warning.startswith(sentences) and done["restore_id"] in warning
+        assert "terraform import" in invoke_offered(aws, warning)["text"]
+    else:
+        assert warning == sentences
+    assert not warnings(aws, *second, "--backup", done["restore_id"])
+    aws.advance(hours=21)
+    assert not warnings(aws, *second)
+
+
+def test_a_rollback_that_is_repeated_gets_it(aws, cluster):
+    first = restore(aws, "--yes")["restore_id"]
+    aws.advance(minutes=10)
+    restore(aws, *LOCAL, "--backup", first, "--yes")
+    [warning] = warnings(aws, "--backup", first)
+    assert first not in warning
+
+
+def test_a_second_restore_is_not_refused_and_only_its_plan_has_it(aws, cluster):
+    first = restore(aws, "--yes")
+    drill = aws.command("drill", NAME)
+    assert drill.returncode == 0 and ALREADY not in drill.stdout + drill.stderr
+
+    run = aws.command("restore", NAME, "--yes", "-o", "json")
+    second = json.loads(run.stdout)
+    assert run.returncode == 0 and run.stderr.count(ALREADY) == 1 and volumes_of(second) != volumes_of(first)
+    assert ALREADY not in f"{second} {status_of(aws, cluster)} {aws.messages}"
+    assert_runs_on(aws, cluster, volumes_of(second))
+
+
+def test_a_new_loss_ends_it(aws):
+    cluster = small_cluster(aws, control_plane_nodes=3)
+    restore(aws, "--yes")
+    for member, expected in (("main/a", 1), ("main/b", 0), ("main/c", 0)):
+        cluster.lose_volumes(member)
+        assert len(warnings(aws)) == expected, member
+
+
+def test_a_plan_that_names_an_unfinished_restore_lacks_it(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    restore(aws, "--yes")
+    stopped_at(aws, cluster, "creating_volumes")
+    assert not warnings(aws, "--kms-key", "alias/aws/ebs")
+
+
+def test_a_local_plan_lacks_it_while_the_stack_waits_for_etcd(aws, cluster):
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.after_attaching.clear()  # kops makes no backup, so the restore waits
+    old = cluster.volumes
+    aws.command_in_background("restore", NAME, "--yes")
+    aws.wait(until=lambda: cluster.volumes != old and cluster.attached())
+    plan = restore(aws, *LOCAL, "--dry-run")
+    assert plan["cluster_state"] == "in_use" and "is unfinished" in plan["warnings"][0] and ALREADY not in str(plan)
+
+
+def test_the_event_without_an_action_says_it_once(aws, cluster):
+    done = restore(aws, "--yes")
+    text = aws.invoke("restore", {"cluster": NAME})["text"]
+    assert text.startswith(f"The restore {done['restore_id']} of {NAME} is done") and ALREADY not in text
+    aws.advance(hours=3)
+    assert aws.invoke("restore", {"cluster": NAME})["text"].count(ALREADY) == 1
