@@ -14,7 +14,6 @@ use similar::TextDiff;
 use crate::key::Key;
 use crate::object::{Object, decode, metadata, missing_fields_note, yaml};
 use crate::selection::Selection;
-use crate::undelete::is_owned_by_pods;
 
 /// Kubernetes writes the objects of these resources all the time. It also keeps an IPAddress for each Service.
 const SELF_CHANGING: [&str; 5] = ["endpoints", "endpointslices", "events", "ipaddresses", "leases"];
@@ -307,6 +306,15 @@ fn has_controller(metadata: &Value) -> bool {
     // Kubernetes keeps an APIService with this label for the group of each definition.
     owners.any(|owner| owner["controller"] == true)
         || metadata["labels"]["kube-aggregator.kubernetes.io/automanaged"].is_string()
+}
+
+/// Whether an object has owners, and all are pods. A pod owns its CiliumEndpoint, but not as its controller.
+pub(crate) fn is_owned_by_pods(metadata: &Value) -> bool {
+    metadata["ownerReferences"].as_array().is_some_and(|owners| !owners.is_empty() && owners.iter().all(is_pod))
+}
+
+pub(crate) fn is_pod(owner: &Value) -> bool {
+    owner["apiVersion"] == "v1" && owner["kind"] == "Pod"
 }
 
 pub(crate) fn without_self_changing(Object { mut json, .. }: Object) -> Value {

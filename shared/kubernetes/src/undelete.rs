@@ -18,7 +18,6 @@ use serde_json::Value;
 
 pub use self::deleted::{Deleted, Deletion, OtherVersion, is_being_deleted, watches};
 use self::old_definition::is_old_definition;
-pub(crate) use self::rules::is_owned_by_pods;
 pub use self::rules::{LeftOutReason, Volume, needs_service};
 use self::rules::{is_managed, is_recreated, is_written_by_the_cluster, items, order, text};
 use crate::key::Key;

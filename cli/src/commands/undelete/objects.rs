@@ -144,8 +144,8 @@ impl Objects {
                 let claims = database.live(&|key| is_inside(key) && is_claim(key))?;
                 let has_claims = !claims.is_empty();
                 let is_asked_for = selection.namespace.is_some()
-                    || selection.matches(&namespace, "Namespace") && selection.matches_labels(&value);
-                if objects > 0 || has_claims && is_asked_for {
+                    || (selection.matches(&namespace, "Namespace") && selection.matches_labels(&value));
+                if objects > 0 || (has_claims && is_asked_for) {
                     let disks_to_save = disks_to_save(&claims, &last, &database)?;
                     terminating.push(Terminating { name: name.to_owned(), since, objects, has_claims, disks_to_save });
                 }
@@ -201,9 +201,10 @@ impl Objects {
 /// The claims count as being deleted, although Kubernetes only marks them when all pods of their namespace are gone
 /// (`OrderedNamespaceDeletion`). Then it is too late for their disks.
 fn disks_to_save(claims: &Keys, others: &Keys, database: &Database) -> Result<Vec<(String, Volume)>, ReadError> {
-    let going: HashSet<&Position> = claims.values().collect();
+    let of_claims: HashSet<&Position> = claims.values().collect();
     let read = |position: &Position| database.value(position);
-    let found = select(&Selection::default(), false, claims, others, &read, &|position| going.contains(position))?;
+    let is_deleted = |position: &Position| of_claims.contains(position);
+    let found = select(&Selection::default(), false, claims, others, &read, &is_deleted)?;
     Ok(found.disks_to_save.into_iter().map(|(claim, volume)| (claim.name.to_owned(), volume)).collect())
 }
 

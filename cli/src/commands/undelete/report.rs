@@ -91,8 +91,9 @@ impl Report<'_> {
     pub fn disks_to_save(&self) -> Vec<String> {
         let mut disks = self.found.disks_to_save.iter().map(|(key, volume)| (self.name(key), volume)).collect_vec();
         for namespace in self.objects.deletions().into_iter().flat_map(|deletions| &deletions.terminating) {
-            let name = &namespace.name;
-            disks.extend(namespace.disks_to_save.iter().map(|(claim, volume)| (format!("{name}/{claim}"), volume)));
+            let prefix =
+                if self.selection.namespace.is_some() { String::new() } else { format!("{}/", namespace.name) };
+            disks.extend(namespace.disks_to_save.iter().map(|(claim, volume)| (format!("{prefix}{claim}"), volume)));
         }
         let disks = disks.into_iter().unique_by(|(_, volume)| &volume.name).collect_vec();
         if disks.is_empty() {

@@ -98,8 +98,9 @@ pub fn already_restored(plan: &Plan, situation: &Situation, latest: Option<&Rest
     let is_recent = plan.made_at < restored_at + RESTORE_MENTIONED_FOR;
     let is_in_use = matches!(plan.state, ClusterState::InUse { .. });
     let names_unfinished = plan.warnings.iter().any(|warning| warning.unfinished_restore().is_some());
+    let is_rollback = plan.event.named_restore().is_some();
     // A restore takes the snapshots for its rollback after it has created its volumes. Older ones are of another restore.
-    let rolls_it_back = plan.event.named_restore().is_some() && plan.backup.at >= restored_at;
+    let rolls_it_back = is_rollback && plan.backup.at >= restored_at;
     if !is_recent || !is_in_use || names_unfinished || rolls_it_back {
         return None;
     }

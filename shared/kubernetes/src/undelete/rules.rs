@@ -7,6 +7,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::DEFINITION;
+use crate::compare::{is_owned_by_pods, is_pod};
 use crate::key::Key;
 use crate::object::Unreadable;
 
@@ -202,11 +203,6 @@ fn has_controller(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
 }
 
-/// Whether an object has owners, and all are pods. A pod owns its CiliumEndpoint, but not as its controller.
-pub(crate) fn is_owned_by_pods(metadata: &Value) -> bool {
-    metadata["ownerReferences"].as_array().is_some_and(|owners| !owners.is_empty() && owners.iter().all(is_pod))
-}
-
 /// Whether this is the claim `POD-VOLUME` of a generic ephemeral volume. A new pod refuses one that it doesn't own.
 ///
 /// The name keeps a StatefulSet from losing its claim `data-db-1`, which the pod owns with `whenScaled: Delete`.
@@ -215,10 +211,6 @@ fn is_ephemeral_claim(key: &Key, object: &Value) -> bool {
         owner["controller"] == true && is_pod(owner) && key.name.starts_with(&format!("{}-", text(&owner["name"])))
     };
     key.is_claim() && items(&object["metadata"]["ownerReferences"]).any(is_its_pod)
-}
-
-fn is_pod(owner: &Value) -> bool {
-    owner["apiVersion"] == "v1" && owner["kind"] == "Pod"
 }
 
 fn is_finished(key: &Key, object: &Value) -> bool {
