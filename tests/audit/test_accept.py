@@ -200,7 +200,8 @@ def test_after_a_restore_the_snapshots_of_the_emptied_etcd_are_history(aws):
         assert (
             "another Kubernetes cluster than the present one" in planned["text"] and "The file" not in planned["text"]
         )
-    assert plan(aws, cluster, backup=good)["warnings"] == []
+    [warning] = plan(aws, cluster, backup=good)["warnings"]
+    assert "already restored" in warning
 
 
 def test_a_restored_etcd_that_is_emptied_in_place_is_a_loss(aws, stack, cluster, tmp_path):

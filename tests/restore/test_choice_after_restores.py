@@ -62,7 +62,8 @@ def test_after_a_restore_that_went_too_far_back_the_rollback_has_the_log(aws):
     at = f"{step('delete the namespace blog')[0].isoformat()}Z"
     for _ in range(2):
         answer = plan(aws, cluster, at=at)
-        assert (answer["backup"].get("log"), answer["warnings"]) == (rollback.id, [])
+        [restored] = answer["warnings"]
+        assert answer["backup"].get("log") == rollback.id and "already restored" in restored
         cluster.back_up()
     assert aws.plan_and_restore({"cluster": cluster.name, "at": at})["stage"] == "done"
 
@@ -73,7 +74,8 @@ def test_nobody_is_told_to_take_a_snapshot_of_volumes_that_lack_the_log(aws):
     at = aws.now - timedelta(minutes=5)
     cluster.lose_volumes()
     restore(aws, cluster)
-    [warning] = plan(aws, cluster, at=f"{at.isoformat()}Z")["warnings"]
+    warning, restored = plan(aws, cluster, at=f"{at.isoformat()}Z")["warnings"]
+    assert "already restored" in restored
     assert "There is no later snapshot" in warning
 
 
