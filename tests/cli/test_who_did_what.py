@@ -133,7 +133,8 @@ def test_the_topic_and_the_status_show_a_restore_without_the_stack(aws, cluster,
         cluster.lose_volumes()
         assert REPLACED not in ask(aws, cluster, "status")["text"]
     (tmp_path / "etcd.db").write_bytes(database_in(sound_image("main", "a", "a")))
-    later = run(aws, f"restore {NAME} --yes {option} {tmp_path / 'etcd.db' if option == '--file' else ''}")
+    planned = run(aws, f"restore {NAME} --dry-run {option} {tmp_path / 'etcd.db' if option == '--file' else ''}")
+    later = run(aws, f"restore {NAME} --id {planned['restore_id']} --local --yes")
     assert later["started_by"] == ARN
     aws.fail("sns", "Publish", code="AuthorizationError", status=403)
     [message] = announcements(aws)

@@ -3,7 +3,7 @@
 use clap::Args;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::with_age;
+use etcd_backup_core::format::{utc, with_age};
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::restore::{Action, Event, Problem, Stage, Status, Warning};
 use etcd_backup_core::shell::Shell;
@@ -86,6 +86,16 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     if offered.stage == Stage::Planned {
         meet_unfinished(&mut offered, arguments.yes, client).await?;
     }
+    // Otherwise a job that is run again would discard all changes since its first restore.
+    if let Some(at) = offered.already_restored_at.filter(|_| arguments.yes && arguments.id.is_none()) {
+        let message = advice!(
+            "{} was already restored, at {}, so --yes is refused for 24 hours. Nothing has been changed. To restore it \
+             anyway, leave out --yes, and answer the question.",
+            offered.cluster,
+            utc(at)
+        );
+        return Err(Failure::new(ErrorKind::AlreadyRestored, message));
+    }
     if only_shows {
         ui.status(&offered);
         if arguments.id.is_some() && !arguments.dry_run {
@@ -129,11 +139,6 @@ async fn meet_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_
         let Status { restore_id: id, started_by, backup, .. } = other;
         // If that restore has volumes, the plan has named it without these details.
         plan.warnings.retain(|warning| *warning != Warning::TakesOver(id.clone()).text(&event, &shell));
-        // While etcd starts, its volumes look like those of a finished restore.
-        for wrong in plan.warnings.extract_if(.., |warning| warning.to_string().starts_with(Warning::ALREADY_RESTORED))
-        {
-            plan.text = plan.text.replace(&format!("Warning: {wrong}\n\n"), "");
-        }
         let warning = Warning::Unfinished { id, started_by, backup: backup.id, backup_at: backup.at };
         plan.warnings.insert(0, warning.text(&event, &shell));
         plan.text = format!("Warning: {}\n\n{}", plan.warnings[0], plan.text);

@@ -148,7 +148,6 @@ impl Report<'_> {
             old_volume_id: member.old.first().cloned(),
             new_volume_id: None,
         });
-        let warnings = warnings.iter().map(|warning| warning.text(&plan.event, self.shell));
         Status {
             action: self.action,
             cluster: plan.cluster().clone(),
@@ -171,8 +170,12 @@ impl Report<'_> {
             members: members.collect(),
             control_plane_nodes: plan.control_plane_nodes.iter().cloned().collect(),
             other_restores: Vec::new(),
+            already_restored_at: warnings.iter().find_map(|warning| match warning {
+                Warning::AlreadyRestored(at, _) => Some(*at),
+                _ => None,
+            }),
             summary: String::new(),
-            warnings: warnings.collect(),
+            warnings: warnings.iter().map(|warning| warning.text(&plan.event, self.shell)).collect(),
             unchecked: plan.unchecked.iter().map(ToString::to_string).collect(),
             next_steps: Vec::new(),
             next_event: None,

@@ -54,6 +54,8 @@ pub enum ErrorKind {
     PlanTooLarge,
     /// It is too late to cancel a restore. Or an unfinished restore blocks `prune`, or a restore from a file.
     RestoreInProgress,
+    /// `restore --yes` without `--id` has made a plan which warns that the cluster was already restored.
+    AlreadyRestored,
     /// There is no record of that restore.
     RestoreNotFound,
     /// The record of a restore that may be unfinished is damaged, or from another version.

@@ -19,7 +19,7 @@ use crate::obstacles::check_duplicates;
 
 /// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
 const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
-/// For this time after a restore, a new plan mentions it.
+/// For this time after a restore, a new plan mentions it. The command's error `AlreadyRestored` names this time.
 const RESTORE_MENTIONED_FOR: SignedDuration = SignedDuration::from_hours(24);
 
 /// Makes the plan for a situation.

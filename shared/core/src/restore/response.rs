@@ -56,6 +56,9 @@ pub struct Status {
     /// For a plan: the restores without a record here that may still be at work. Only their new volumes show them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_restores: Vec<RestoreId>,
+    /// For a plan which warns that the cluster was already restored: when that restore created its volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub already_restored_at: Option<Timestamp>,
     /// The beginning of `text`: everything except the warnings, the problem and the next steps.
     pub summary: String,
     /// What people should know.

@@ -65,9 +65,6 @@ pub enum Warning {
 }
 
 impl Warning {
-    /// How the text of [`Self::AlreadyRestored`] begins. A response only has the texts of its warnings.
-    pub const ALREADY_RESTORED: &str = "The cluster was already restored";
-
     /// The restore that the plan would replace, if the warning is about one.
     pub fn unfinished_restore(&self) -> Option<&RestoreId> {
         match self {
@@ -208,8 +205,7 @@ impl Warning {
                 to_the_second(*backup_at)
             ),
             Self::AlreadyRestored(at, id) => advice!(
-                "{}, at {}. If it has the data that you want, don't restore again.",
-                Self::ALREADY_RESTORED,
+                "The cluster was already restored, at {}. If it has the data that you want, don't restore again.",
                 utc(*at)
             )
             .then(id.as_ref().map(|id| {
