@@ -7,6 +7,7 @@ import shlex
 from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
@@ -120,17 +121,23 @@ def test_a_namespace_that_hangs_and_an_object_that_was_overwritten(aws, cluster)
     def paste(text, pattern):
         return json.loads(aws.command(*shlex.split(re.search(pattern, text)[1]), "-o", "json").stdout)
 
-    for line in ("-n a", ""):
-        notes = cluster.command("undelete", line).stderr
-        assert "leaves out 2 objects" in notes
-        printed = paste(notes, "etcd-backup (undelete .* --at .*)")["items"]
-        assert [object["metadata"]["name"] for object in printed] == [*"axyz"]
-    assert "leaves out 1 object " in cluster.command("undelete", "cm/y -n a", 1).stderr
+    said = [cluster.command("undelete", *line).stderr for line in (["-n a"], [""], ["cm/y -n a", 1])]
+    for notes in said:
+        assert notes.count("The namespace a is still Terminating. This leaves out") == 1 and "--at 2" not in notes
 
     refusal = cluster.command("undelete", "cm/news -n b", 1).stderr
     assert "--at 2" not in refusal
     change = paste(refusal, "etcd-backup (history .*)")["changes"][-1]
     assert texts(cluster, f"cm/news -n b --at {change['at']}") == {"news": "first"}
+
+    cluster.wait(hours=2)
+    for name in ("configmaps/a/y", "configmaps/a/z", "namespaces/a"):
+        cluster.delete(name)
+    cluster.wait(minutes=1)
+    cluster.snapshot("a")
+    for notes, names in zip(said, ("axyz", "axyz", "y"), strict=True):
+        printed = paste(notes, "etcd-backup backup .*\netcd-backup (undelete .* --since .*)")["items"]
+        assert [object["metadata"]["name"] for object in printed] == [*names]
 
 
 def test_it_names_the_other_versions_and_what_exists_again(aws, cluster):
@@ -352,13 +359,15 @@ def test_a_time_from_a_clock_that_is_ahead_is_accepted_when_it_has_passed(aws, c
     for key in ("namespaces/shop", "configmaps/shop/a", "configmaps/shop/b"):
         cluster.put(key)
     cluster.wait(seconds=120)
+    cluster.snapshot("a")
     before = f"{aws.now - timedelta(seconds=1):%FT%TZ}"
-    cluster.put("namespaces/shop", deletionTimestamp=f"{aws.now + timedelta(minutes=5):%FT%TZ}")
     cluster.delete("configmaps/shop/a")
     cluster.wait(seconds=5)
-    cluster.snapshot("a")
+    # kops names a backup by the clock of its node.
+    with patch.object(aws.clock, "now", return_value=aws.now + timedelta(minutes=5)):
+        cluster.back_up_by_kops()
     undelete = ("undelete", cluster.name, "-n", "shop", "--state", cluster.store)
-    [at] = re.findall(r"--at (2\S+Z)", aws.command(*undelete).stderr)
+    at = cluster.json("history", "-n shop")["changes"][-1]["until"]
     assert "in the future" in aws.command(*undelete, "--at", at).stderr
     assert texts(cluster, f"cm -n shop --at {before}").keys() == {"a", "b"}
     aws.advance(minutes=5)

@@ -551,7 +551,7 @@ def test_the_runbook_saves_the_disk_of_a_namespace_whose_pod_hangs(aws, k8s, tmp
     said = k8s.run(undelete).stderr
     end_the_pod(k8s, "blog")
     assert k8s.get("pv blog", "{.status.phase}") == "Released" and saved == "persistentvolume/blog patched\n"
-    assert "still has claims" in said and "--at" not in said
+    assert "is still Terminating" in said and "--at" not in said
 
     assert "begin again at step 1, with a `--since`" in section(page, "Other kinds of mistakes")
     k8s.back_up_in(aws, cluster, tmp_path)
@@ -578,6 +578,44 @@ def test_the_notes_of_undelete_save_the_disk_of_a_namespace_whose_pod_hangs(aws,
     assert "db-0-scratch (its owner creates it again)" in said
     k8s.paste("kubectl patch")
     assert_the_claim_has_its_disk(k8s, "wiki", tmp_path)
+
+
+@pytest.mark.parametrize("name", ["forum", "chat"], ids=["by-a-controller", "by-step-4"])
+def test_the_runbook_gives_a_claim_with_an_empty_disk_its_saved_one(aws, k8s, tmp_path, name):
+    """`name` is the namespace. Its claim comes back through its StatefulSet, or else only through the page's step 4."""
+    page = "docs/runbooks/undo-a-deletion.md"
+    save, *_ = blocks(page)
+    [undelete], [create] = blocks(page, "3. Save the deleted objects"), blocks(page, "4. Create them again")
+    [patch] = [block for block in blocks(page, "PersistentVolumes") if " NAME " in block]
+    save, undelete, create = (block.replace("blog", name) for block in (save, undelete, create))
+    cluster = delete_a_namespace_whose_pod_hangs(aws, k8s, name, tmp_path)
+    k8s.run(save)
+    end_the_pod(k8s, name)
+
+    # The only backup is from before `Retain`.
+    said = k8s.undelete(undelete.partition(cluster.name)[2].replace(" > ", f" --at {aws.now:%FT%TZ} > "))
+    assert "kubectl patch" not in said
+    # This is what a provisioner would create.
+    (tmp_path / "empty").mkdir()
+    new_volume = f"{name}-new"
+    k8s.apply(volume(new_volume, "Delete", csi=None, hostPath={"path": str(tmp_path / "empty")}, storageClassName=name))
+    k8s.run(create)
+    k8s.wait_until(f"-n {name} pvc data-db-0", "{.status.phase} {.spec.volumeName}", f"Bound {new_volume}")
+    k8s.wait_for(f"kubectl -n {name} get pod db-0")
+
+    k8s.run(save)
+    k8s.run(patch.replace("NAME", new_volume), status=1)  # It is in use.
+    [old] = re.findall(rf"^(\S+) .* Released +{name}/data-db-0 ", k8s.run("kubectl get pv").stdout, re.MULTILINE)
+    k8s.run(patch.replace("NAME", old))
+    if name == "chat":
+        k8s.run(f"kubectl -n {name} delete statefulset db --cascade=orphan")
+    k8s.run(f"kubectl -n {name} delete pvc data-db-0 --wait=false && kubectl -n {name} delete pod db-0 --force")
+    k8s.wait_until(f"pv {new_volume}", "{.status.phase}", "Released")
+    if name == "chat":
+        k8s.run(create, status=1)  # The namespace exists.
+    assert_the_claim_has_its_disk(k8s, name, tmp_path)
+    assert k8s.get(f"pv {old} {new_volume}", "{.items[*].spec.persistentVolumeReclaimPolicy}") == "Retain Retain"
+    assert (tmp_path / "empty").exists()
 
 
 def test_the_claim_of_a_stateful_set_that_was_scaled_down_comes_back(k8s):

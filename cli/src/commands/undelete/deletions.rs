@@ -122,28 +122,17 @@ impl Report<'_> {
     pub fn not_yet_deleted(&self) -> Vec<String> {
         let (Some(deletions), Some(cluster)) = (self.objects.deletions(), self.cluster) else { return Vec::new() };
         let namespaces = deletions.terminating.iter();
-        let lines = namespaces.take(NAMES_MAX).flat_map(|Terminating { name, since, objects, has_claims, .. }| {
+        let lines = namespaces.take(NAMES_MAX).flat_map(|Terminating { name, since, .. }| {
             // `--at` would see the old reclaim policy, and give the claims empty disks instead of the saved ones.
-            if *has_claims {
-                let what = format!(
-                    "The namespace {} is still Terminating, and still has claims. This leaves out what Kubernetes \
-                     hasn't deleted yet. When the namespace is gone, take a new backup, and repeat undelete:",
-                    sanitize(name)
-                );
-                let backup = cluster.client.shell().etcd_backup("backup", &cluster.catalog.cluster);
-                let before = since.checked_sub(MARGIN).unwrap_or(*since).min(deletions.timeline.from);
-                let again = self.with_place(self.arguments.command("undelete").option("--since", before));
-                return under(&what, [backup, again]);
-            }
             let what = format!(
-                "The namespace {} is still Terminating. This leaves out {} that Kubernetes hasn't deleted yet. To print \
-                 everything as it was before the deletion:",
-                sanitize(name),
-                count(*objects, "object")
+                "The namespace {} is still Terminating. This leaves out what Kubernetes hasn't deleted yet. When the \
+                 namespace is gone, take a new backup, and repeat undelete:",
+                sanitize(name)
             );
-            let command = self.arguments.command("undelete").optional("-n", self.selection.namespace.is_none().then_some(name));
-            let before = since.checked_sub(SignedDuration::from_secs(1)).unwrap_or(*since);
-            under(&what, [self.with_place(command.option("--at", before))])
+            let backup = cluster.client.shell().etcd_backup("backup", &cluster.catalog.cluster);
+            let before = since.checked_sub(MARGIN).unwrap_or(*since).min(deletions.timeline.from);
+            let again = self.with_place(self.arguments.command("undelete").option("--since", before));
+            under(&what, [backup, again])
         });
         lines.collect()
     }

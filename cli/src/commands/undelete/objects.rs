@@ -62,8 +62,6 @@ pub struct Deletions {
 pub struct Terminating {
     pub name: String,
     pub since: Timestamp,
-    pub objects: usize,
-    pub has_claims: bool,
     /// The names of the claims whose disks Kubernetes is going to delete, with their volumes.
     pub disks_to_save: Vec<(String, Volume)>,
 }
@@ -140,14 +138,13 @@ impl Objects {
                 let is_inside = |key: &[u8]| Key::parse(key).is_some_and(|key| key.namespace == Some(name));
                 let left = database.live(&|key| is_inside(key) && may_go_later(key))?;
                 let found = select(selection, true, &left, &last, &|position| database.value(position), &|_| false)?;
-                let objects = found.offers.len() + found.left_out.len();
+                let has_objects = !found.offers.is_empty() || !found.left_out.is_empty();
                 let claims = database.live(&|key| is_inside(key) && is_claim(key))?;
-                let has_claims = !claims.is_empty();
                 let is_asked_for = selection.namespace.is_some()
                     || (selection.matches(&namespace, "Namespace") && selection.matches_labels(&value));
-                if objects > 0 || (has_claims && is_asked_for) {
+                if has_objects || (!claims.is_empty() && is_asked_for) {
                     let disks_to_save = disks_to_save(&claims, &last, &database)?;
-                    terminating.push(Terminating { name: name.to_owned(), since, objects, has_claims, disks_to_save });
+                    terminating.push(Terminating { name: name.to_owned(), since, disks_to_save });
                 }
             }
         }
