@@ -269,6 +269,31 @@ def test_cancel_ends_a_restore_that_is_stuck_but_deletes_no_volume_that_the_clus
     assert_runs_on(aws, cluster, volumes_of(work_on(aws, planned)))
 
 
+@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "running"])
+def test_a_plan_after_a_stopped_restore_only_offers_a_backup_that_can_be_taken(aws, cluster, stage, is_lost):
+    aws.advance(minutes=10)
+    at = f"{aws.now:%FT%TZ}"
+    if is_lost:
+        cluster.lose_volumes()
+    stopped_at(aws, cluster, stage)
+    # Without the record, the event with only the name makes a plan, instead of showing the stopped restore.
+    aws.settings |= another_table(aws)
+    # At the last stage, the new volumes have lost the tag of their restore, so etcd may have run on them.
+    has_data = not is_lost or stage == "starting_etcd"
+    offer = f"\netcd-backup backup {cluster.name} "
+
+    assert (offer in ask(aws, cluster, "plan")["text"]) == has_data
+    if stage != "starting_etcd":  # The new volumes don't have the log of that time.
+        assert (offer in ask(aws, cluster, "plan", at=at)["text"]) == has_data
+    if has_data:
+        assert ask(aws, cluster, "backup")["backups"]
+    else:
+        assert "nothing to back up" in refusal(ask, aws, cluster, "backup").message
+    is_restored = is_lost and stage == "creating_volumes"
+    assert aws.invoke("restore", {"cluster": cluster.name})["stage"] == ("done" if is_restored else "planned")
+
+
 # Two hours without progress
 
 

@@ -6,7 +6,7 @@ use std::mem;
 use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER, Verification, state_store_note};
-use etcd_backup_core::cluster::tags::{ETCD, RESTORE, Tags};
+use etcd_backup_core::cluster::tags::{ETCD, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::count;
@@ -279,8 +279,7 @@ fn to_back_up(
     mut volumes: Vec<Volume>,
     settings: &Settings,
 ) -> Vec<(MemberKey, VolumeId, Tags)> {
-    // etcd has never run on a volume that still has the tag of its restore.
-    volumes.retain(|volume| volume.state == VolumeState::Usable && !volume.tags.contains_key(RESTORE));
+    volumes.retain(|volume| volume.state == VolumeState::Usable && !volume.is_staged());
     let by_member = by_member(cluster, &volumes);
     let members = by_member.keys().collect_vec();
     let mut wanted = Vec::new();

@@ -58,7 +58,7 @@ pub struct Catalog<'a> {
     remembered: BTreeSet<BackupId>,
     /// The snapshots that restores have taken of the old volumes of `main`. They have the log up to their restore.
     pub(crate) rollbacks: Vec<Backup>,
-    /// Whether `main` still has a volume.
+    /// Whether `main` still has a volume that isn't only staged.
     pub has_volumes: bool,
     /// All volumes of the cluster.
     pub volumes: Vec<Volume>,
@@ -87,7 +87,8 @@ impl<'a> Catalog<'a> {
         let volumes = volumes?;
         let mut snapshots = snapshots?;
         let etcd = Cluster::find(cluster, &volumes, &snapshots);
-        let has_volumes = by_member(cluster, &volumes).keys().any(MemberKey::is_main);
+        let has_volumes =
+            by_member(cluster, volumes.iter().filter(|one| !one.is_staged())).keys().any(MemberKey::is_main);
         // Rollback snapshots show each restore that had old volumes, and the record adds the others. So a backup can
         // still be chosen if the record can't be read.
         let (recorded, records_failure) = recorded.map_or_else(|error| (None, Some(error)), |read| (Some(read), None));

@@ -267,8 +267,7 @@ impl<'a> Observation<'a> {
     fn members(&self, etcd_cluster: &EtcdClusterName) -> Vec<Member> {
         let mut volumes = by_member(self.name, self.volumes.iter().copied());
         volumes.retain(|key, _| key.etcd_cluster == *etcd_cluster);
-        // etcd has never run on a volume that still has the tag of its restore.
-        volumes.values_mut().for_each(|own| own.retain(|volume| !volume.tags.contains_key(RESTORE)));
+        volumes.values_mut().for_each(|own| own.retain(|volume| !volume.is_staged()));
         let all = volumes.values().flatten().copied().collect_vec();
         let current = all.iter().copied().filter(|volume| !self.is_left_over(volume)).collect_vec();
         let named = self.member_keys(etcd_cluster, &current);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::backup::Backup;
-use etcd_backup_core::cluster::tags::{NAME, RESTORE, Tags, UNUSED};
+use etcd_backup_core::cluster::tags::{NAME, Tags, UNUSED};
 use etcd_backup_core::cluster::{SnapshotState, Volume, VolumeState, has_etcd_tag, is_quorum};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::restore::{Creation, Leftovers, Problem, Restore, Stage, Step, Wait};
@@ -172,11 +172,11 @@ fn snapshot_old_volumes(restore: &Restore, inventory: &Inventory) -> Option<Step
         .filter(|(key, _)| key.is_main())
         .flat_map(|(_, member)| &member.old)
         .filter(|id| !restore.rollback.contains_key(id));
-    // etcd has never run on a volume that still has the tag of a restore. The next stage removes that tag.
+    // That stage removes the tag which shows that an old volume is only staged.
     if restore.stage == Stage::StartingEtcd {
         return None;
     }
-    let has_data = |old: &Volume| is_usable(old) && !old.tags.contains_key(RESTORE);
+    let has_data = |old: &Volume| is_usable(old) && !old.is_staged();
     inventory.ids_where(unsaved, has_data).map(Step::Snapshot)
 }
 

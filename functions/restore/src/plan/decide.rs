@@ -126,10 +126,9 @@ fn surviving_data(
     began_at: Timestamp,
 ) -> Option<SurvivingData> {
     if *state != ClusterState::Lost {
-        let of_main = situation.volumes().into_iter().find(|(key, _)| key.is_main());
-        return Some(
-            of_main.map_or(SurvivingData::OtherVolume, |(_, volumes)| SurvivingData::Volume(volumes[0].id.clone())),
-        );
+        let mut of_main = situation.volumes().into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
+        let with_data = of_main.find(|volume| !volume.is_staged());
+        return Some(with_data.map_or(SurvivingData::OtherVolume, |volume| SurvivingData::Volume(volume.id.clone())));
     }
     let mut of_main =
         situation.cluster().snapshots.into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);

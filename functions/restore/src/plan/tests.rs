@@ -69,6 +69,16 @@ fn a_cluster_is_lost_if_nothing_can_have_newer_data() {
     assert_snapshot!(plan(surviving_data, |c, _| c.lose("main")), @"lost");
     assert_snapshot!(plan(surviving_data, |c, _| c.volumes.retain(|v| v.id.as_str() == "main-c")), @"Volume:main-c");
     assert_snapshot!(plan(surviving_data, |c, _| c.volumes.iter_mut().for_each(|v| v.tags.retain(|key, _| key == NAME))), @"Volume:main-a");
+    // A restore has stopped after it has named its new volume.
+    let stopped = |c: &mut Inventory, lost: &str| {
+        c.lose(lost);
+        let mut tags = restore_tags("r-1", "07:00", "a");
+        tags.insert(NAME.into(), "a.etcd-main.k8s".into());
+        c.volumes.insert(0, volume("new-a", tags));
+    };
+    assert_snapshot!(plan(surviving_data, |c, _| stopped(c, "main")), @"OtherVolume ! TakesOver:r-1");
+    assert_snapshot!(plan(surviving_data, |c, _| stopped(c, "main-a")), @"Volume:main-b ! TakesOver:r-1");
+    assert_snapshot!(plan(surviving_data, |c, _| stopped(c, "events")), @"Volume:main-a ! TakesOver:r-1");
     assert_snapshot!(plan(surviving_data, pending("06:30")), @"PendingSnapshot:snap-main-b");
     assert_snapshot!(plan(surviving_data, pending("05:30")), @"lost");
     // It was taken and completed while the plan read its backup.

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::tags::{
-    CLUSTER, DLM_SCHEDULE, REPLACED_BY, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, WRITTEN_FOR, cluster_of, has_etcd_tag,
-    owner,
+    CLUSTER, DLM_SCHEDULE, REPLACED_BY, RESTORE, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, WRITTEN_FOR, cluster_of,
+    has_etcd_tag, owner,
 };
 use crate::ids::{ClusterName, InstanceId, SnapshotId, VolumeId};
 
@@ -31,6 +31,11 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Whether it still has the tag of the restore that has created it. etcd has never run on such a volume.
+    pub fn is_staged(&self) -> bool {
+        self.tags.contains_key(RESTORE)
+    }
+
     /// Whether a restore of this cluster has replaced it, and nobody has attached it or given it to a member again.
     pub fn is_retired(&self, cluster: &ClusterName) -> bool {
         let tags = &self.tags;

@@ -65,7 +65,7 @@ pub struct DataToWrite {
 /// Something of a cluster that may have newer data than the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SurvivingData {
-    /// A volume with the etcd tag or the `Name` of a member of `main`.
+    /// A volume with the etcd tag or the `Name` of a member of `main`, unless it is only staged.
     Volume(VolumeId),
     /// Another volume, which [`Plan::state`] describes.
     OtherVolume,
