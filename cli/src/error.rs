@@ -68,7 +68,8 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let failure = Self::verbatim(error.kind, error.advice());
         if error.aws_code.is_some_and(|code| BAD_CREDENTIALS.contains(&code.as_str())) {
-            return failure.after("Your AWS credentials have expired or aren't valid:").then(SIGN_IN);
+            let step = format!("{SIGN_IN} If that doesn't help, check your computer's clock.");
+            return failure.after("Your AWS credentials have expired or aren't valid:").then(step);
         }
         failure
     }

@@ -267,7 +267,7 @@ def objects(_: Aws) -> None:
         return
     before, after = large_database.snapshots(objects=250_000, megabytes=500)
     command = lambda_runtime.binary("etcd-backup")
-    limit, peak, _ = fastest_run(etcd, "snapshot", "restore", before)
+    limit, peak, _ = fastest_run(etcd, "snapshot", "restore", before, "--data-dir", "restored")
     report(f"objects: {Path(etcd).name} snapshot restore, {before.stat().st_size / 1e6:.0f} MB", limit, peak)
     one = ["deployment/web", "-n", large_database.namespace(7), "-o", "yaml"]
     for what, factor, arguments, is_right in (

@@ -400,6 +400,7 @@ def test_the_usual_errors_say_what_to_do(aws, cluster):
             2
         ], done
         assert done.stderr.count("Sign in") <= 1, done
+        assert ("clock" in done.stderr) == (expired in done.stderr), done
     assert not changes(aws)
     assert_snapshot("errors", runs)
 

@@ -177,6 +177,25 @@ def test_accept_corrects_a_first_check_that_has_taken_an_old_snapshot(aws):
     assert audit(aws).startswith("OK")
 
 
+def test_accept_corrects_a_first_check_that_has_read_the_state_store_of_a_namesake(aws):
+    cluster = aws.cluster(control_plane_nodes=1)
+    own = aws.ec2.volumes[cluster.volumes["main/a"]].image
+    cluster.write_control_files("my-kops-state")
+    aws.advance(minutes=5)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    other = cluster.write_control_files("other-state")
+    put_on(aws, cluster, {"main/a": own})
+    Stack(aws, STATE_STORE=other)
+    assert audit(aws).startswith("OK")
+
+    aws.settings["STATE_STORE"] = STORE
+    aws.advance(minutes=5)
+    run(aws, "backup")
+    assert DOUBT in audit(aws)
+    run(aws, "accept", "--yes")
+    assert audit(aws).startswith("OK")
+
+
 def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, stack):
     assert "With a name such as `-2a`, the audit pages" in (ROOT / "docs/reference/limits.md").read_text()
     cluster = aws.cluster(etcd_clusters=("main",), members=["-2a", "-2b", "-2c"])

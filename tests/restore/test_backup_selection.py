@@ -70,7 +70,7 @@ def test_a_backup_of_kops_from_the_future_does_not_count(aws, backups):
     newest = backups.by_kops(Data(900_000, aws.now))
     id, warnings = chosen(aws, backups)
     assert id == newest
-    assert future in warnings
+    assert future in warnings and "Check the clocks of your computer and of the control-plane nodes" in warnings
 
 
 # Between two etcds of the same Kubernetes cluster

@@ -58,8 +58,8 @@ impl BackupWarning {
             )
             .command(shell.etcd_backup("list", cluster)),
             Self::FromFuture(ids) => advice!(
-                "These backups are ignored, because their time is in the future. Check the clocks of the control-plane \
-                 nodes:\n{}",
+                "These backups are ignored, because their time is in the future. Check the clocks of your computer and \
+                 of the control-plane nodes:\n{}",
                 ids.lines(BackupId::to_string)
             ),
             Self::OtherEncryptionKeys(names) => advice!(
