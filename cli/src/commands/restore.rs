@@ -86,7 +86,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     if offered.stage == Stage::Planned {
         meet_unfinished(&mut offered, arguments.yes, client).await?;
     }
-    // Otherwise a job that is run again would discard all changes since its first restore.
+    // A job that is run again must not discard the changes since its first restore. With `--id`, it means this plan.
     if let Some(at) = offered.already_restored_at.filter(|_| arguments.yes && arguments.id.is_none()) {
         let message = advice!(
             "{} was already restored, at {}, so --yes is refused for 24 hours. Nothing has been changed. To restore it \

@@ -172,7 +172,7 @@ fn snapshot_old_volumes(restore: &Restore, inventory: &Inventory) -> Option<Step
         .filter(|(key, _)| key.is_main())
         .flat_map(|(_, member)| &member.old)
         .filter(|id| !restore.rollback.contains_key(id));
-    // That stage removes the tag which shows that an old volume is only staged.
+    // While etcd starts, old volumes lose the tag of their restore. A staged one would then seem to have data.
     if restore.stage == Stage::StartingEtcd {
         return None;
     }
