@@ -580,41 +580,59 @@ def test_the_notes_of_undelete_save_the_disk_of_a_namespace_whose_pod_hangs(aws,
     assert_the_claim_has_its_disk(k8s, "wiki", tmp_path)
 
 
-@pytest.mark.parametrize("name", ["forum", "chat"], ids=["by-a-controller", "by-step-4"])
+@pytest.mark.parametrize("name", ["at", "gitops", "step-4"])
 def test_the_runbook_gives_a_claim_with_an_empty_disk_its_saved_one(aws, k8s, tmp_path, name):
-    """`name` is the namespace. Its claim comes back through its StatefulSet, or else only through the page's step 4."""
+    """`name` is the namespace. Its claim gets an empty disk through `--at`, or because GitOps creates it first.
+
+    In the end, its StatefulSet creates it again, or else only the page's step 4.
+    """
     page = "docs/runbooks/undo-a-deletion.md"
     save, *_ = blocks(page)
     [undelete], [create] = blocks(page, "3. Save the deleted objects"), blocks(page, "4. Create them again")
     [patch] = [block for block in blocks(page, "PersistentVolumes") if " NAME " in block]
     save, undelete, create = (block.replace("blog", name) for block in (save, undelete, create))
     cluster = delete_a_namespace_whose_pod_hangs(aws, k8s, name, tmp_path)
+    arguments, new_volume = undelete.partition(cluster.name)[2], f"{name}-new"
     k8s.run(save)
     end_the_pod(k8s, name)
 
-    # The only backup is from before `Retain`.
-    said = k8s.undelete(undelete.partition(cluster.name)[2].replace(" > ", f" --at {aws.now:%FT%TZ} > "))
-    assert "kubectl patch" not in said
     # This is what a provisioner would create.
     (tmp_path / "empty").mkdir()
-    new_volume = f"{name}-new"
     k8s.apply(volume(new_volume, "Delete", csi=None, hostPath={"path": str(tmp_path / "empty")}, storageClassName=name))
-    k8s.run(create)
-    k8s.wait_until(f"-n {name} pvc data-db-0", "{.status.phase} {.spec.volumeName}", f"Bound {new_volume}")
+    has_empty_disk = (f"-n {name} pvc data-db-0", "{.status.phase} {.spec.volumeName}", f"Bound {new_volume}")
+    if name == "gitops":
+        k8s.apply(new("v1 Namespace", name), claim("data-db-0", name, storageClassName=name))
+        k8s.wait_until(*has_empty_disk)
+        k8s.back_up_in(aws, cluster, tmp_path)
+        k8s.undelete(arguments)
+        k8s.run(create, status=1)  # The namespace and the claim exist.
+        k8s.paste("kubectl patch")
+        k8s.wait_until(f"pv {name}", "{.status.phase}", "Available")
+    else:
+        # The only backup is from before `Retain`.
+        assert "kubectl patch" not in k8s.undelete(arguments.replace(" > ", f" --at {aws.now:%FT%TZ} > "))
+        k8s.run(create)
+    k8s.wait_until(*has_empty_disk)
     k8s.wait_for(f"kubectl -n {name} get pod db-0")
 
     k8s.run(save)
     k8s.run(patch.replace("NAME", new_volume), status=1)  # It is in use.
-    [old] = re.findall(rf"^(\S+) .* Released +{name}/data-db-0 ", k8s.run("kubectl get pv").stdout, re.MULTILINE)
-    k8s.run(patch.replace("NAME", old))
-    if name == "chat":
+    if name == "gitops":
+        assert "already `Available`, skip the next command" in section(page, "PersistentVolumes")
+    else:
+        [old] = re.findall(rf"^(\S+) .* Released +{name}/data-db-0 ", k8s.run("kubectl get pv").stdout, re.MULTILINE)
+        k8s.run(patch.replace("NAME", old))
+    if name == "step-4":
         k8s.run(f"kubectl -n {name} delete statefulset db --cascade=orphan")
-    k8s.run(f"kubectl -n {name} delete pvc data-db-0 --wait=false && kubectl -n {name} delete pod db-0 --force")
-    k8s.wait_until(f"pv {new_volume}", "{.status.phase}", "Released")
-    if name == "chat":
+    k8s.run(f"kubectl -n {name} delete pvc/data-db-0 pod/db-0 --wait=false")
+    # There is no kubelet to end the pod, and no scheduler to keep its successor away from the old claim.
+    k8s.wait_for(
+        f"kubectl get pv {new_volume} | grep Released || {{ kubectl -n {name} delete pod db-0 --force; false; }}"
+    )
+    if name == "step-4":
         k8s.run(create, status=1)  # The namespace exists.
     assert_the_claim_has_its_disk(k8s, name, tmp_path)
-    assert k8s.get(f"pv {old} {new_volume}", "{.items[*].spec.persistentVolumeReclaimPolicy}") == "Retain Retain"
+    assert k8s.get(f"pv {name} {new_volume}", "{.items[*].spec.persistentVolumeReclaimPolicy}") == "Retain Retain"
     assert (tmp_path / "empty").exists()
 
 
