@@ -2,6 +2,8 @@
 
 import json
 import re
+from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
@@ -194,6 +196,27 @@ def test_accept_corrects_a_first_check_that_has_read_the_state_store_of_a_namesa
     assert DOUBT in audit(aws)
     run(aws, "accept", "--yes")
     assert audit(aws).startswith("OK")
+
+
+@pytest.mark.parametrize("interrupted_at", [None, "CreateVolume", "TerminateInstances"])
+def test_a_new_plan_takes_the_backup_that_a_slow_clock_has_ignored(aws, interrupted_at):
+    """There is only one emulated clock, so kops is ahead instead, and waiting sets the clock."""
+    cluster, local = aws.cluster(control_plane_nodes=1), ("--local", "--state", STORE, "-o", "json")
+    cluster.write_control_files("my-kops-state")
+    with patch.object(aws.clock, "now", return_value=aws.now + timedelta(minutes=40)):
+        newest = cluster.back_up_by_kops(STORE)
+    cluster.lose_volumes()
+    older = json.loads(run(aws, "restore", *local))
+    assert older["backup"]["id"] != newest and any(newest in warning for warning in older["warnings"])
+    if interrupted_at:
+        command = aws.command_in_background("restore", NAME, *local, "--yes")
+        aws.wait(until=lambda: calls_of(aws, interrupted_at))
+        command.kill()
+    aws.advance(minutes=40)
+    if interrupted_at:
+        assert json.loads(run(aws, "restore", *local))["backup"] == older["backup"]
+    done = json.loads(run(aws, "restore", *local, "--yes", *(("--backup", newest) if interrupted_at else ())))
+    assert (done["stage"], done["backup"]["id"]) == ("done", newest)
 
 
 def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, stack):
