@@ -215,6 +215,7 @@ def test_a_new_plan_takes_the_backup_that_a_slow_clock_has_ignored(aws, interrup
     aws.advance(minutes=40)
     if interrupted_at:
         assert json.loads(run(aws, "restore", *local))["backup"] == older["backup"]
+        assert newest in str(json.loads(run(aws, "status", *local))["warnings"])
     done = json.loads(run(aws, "restore", *local, "--yes", *(("--backup", newest) if interrupted_at else ())))
     assert (done["stage"], done["backup"]["id"]) == ("done", newest)
 

@@ -624,8 +624,8 @@ def test_the_runbook_gives_a_claim_with_an_empty_disk_its_saved_one(aws, k8s, tm
         k8s.run(patch.replace("NAME", old))
     if name == "step-4":
         k8s.run(f"kubectl -n {name} delete statefulset db --cascade=orphan")
-    k8s.run(f"kubectl -n {name} delete pvc/data-db-0 pod/db-0 --wait=false")
     # There is no kubelet to end the pod, and no scheduler to keep its successor away from the old claim.
+    k8s.run(f"kubectl -n {name} delete pvc/data-db-0 pod/db-0 --wait=false")
     k8s.wait_for(
         f"kubectl get pv {new_volume} | grep Released || {{ kubectl -n {name} delete pod db-0 --force; false; }}"
     )
