@@ -62,8 +62,14 @@ class Scenario:
             return self.random.choice(listed) if listed else None
 
     def command(self, *arguments):
-        done = self.aws.command(*arguments, "--yes", "-o", "json", environment={"KOPS_STATE_STORE": STORE})
+        done = self.aws.command(*arguments, "-o", "json", environment={"KOPS_STATE_STORE": STORE})
         return json.loads(done.stdout)
+
+    def restore(self, *options):
+        """Names its plan, because `--yes` alone doesn't restore twice a day."""
+        plan = self.command("restore", NAME, *options, "--dry-run")
+        local = ["--local"] if {"--local", "--file"} & {*options} else []
+        assert self.command("restore", NAME, "--id", plan["restore_id"], *local, "--yes")["stage"] == "done"
 
     def try_first_command(self, text):
         """A second command may depend on what the first one shows, as after `kubectl get namespace kube-system`."""
@@ -130,26 +136,26 @@ class Scenario:
 
     def restore_by_stack(self):
         if backup := self.some_backup():
-            assert self.command("restore", NAME, "--backup", backup)["stage"] == "done"
+            self.restore("--backup", backup)
             self.chosen = self.backups[backup]
 
     def restore_locally(self):
         if backup := self.some_backup():
-            assert self.command("restore", NAME, "--backup", backup, "--local")["stage"] == "done"
+            self.restore("--backup", backup, "--local")
 
     def restore_file(self):
         file = self.directory / f"{next(self.numbers)}.db"
         file.write_bytes(database_in(str(self.images[self.random.choice([*self.images])])))
-        assert self.command("restore", NAME, "--file", file)["stage"] == "done"
+        self.restore("--file", file)
 
     def restore_copies(self):
         self.back_up()
-        assert self.command("restore", NAME, "--copy")["stage"] == "done"
+        self.restore("--copy")
 
     def accept(self):
         self.back_up()
         present = None if self.is_deleted else self.uid()
-        answer = self.command("accept", NAME)
+        answer = self.command("accept", NAME, "--yes")
         assert answer.get("outcome") == ("unchanged" if present == self.chosen else "accepted"), answer
         self.chosen = present
 

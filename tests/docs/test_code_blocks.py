@@ -231,6 +231,6 @@ def test_earlier_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp
     look = "".join(blocks("docs/guides/look-into-backups.md")[:-1])
     assert "name: web" in run_bash(aws, f"set -e\n{look}", shell)
 
-    find_snapshots, _ = blocks("docs/runbooks/undo-a-deletion.md", "PersistentVolumes")
+    _, find_snapshots, _ = blocks("docs/runbooks/undo-a-deletion.md", "PersistentVolumes")
     printed = run_bash(aws, find_snapshots.replace("vol-0123456789abcdef0", cluster.volumes["events/a"]), shell)
     assert {*re.findall(r"snap-\w+", printed)} == {snapshots["events/a"], later["events/a"]}
