@@ -7,17 +7,20 @@ import json
 import re
 import subprocess
 from datetime import datetime
+from fnmatch import fnmatch
 
 import pytest
 import yaml
 
+from harness.cases import cases
 from harness.images import put_on, replaced_image
-from harness.invariants import assert_runs_on
+from harness.invariants import assert_runs_on, volumes_of
 from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.replica import BUCKET, REGION, Replica, deploy_bucket, versions
 from harness.restore_helpers import ask
 from harness.shell import blocks, kops_of, run_bash, section
+from harness.stack import Stack
 from harness.template import policies
 from harness.terraform import start_terraform
 
@@ -160,6 +163,72 @@ def test_kops_controller_is_only_restarted_when_it_would_read_the_new_bucket(aws
     kubectl = f'kubectl() {{ [ "$3" = get ] && echo "configBase: s3://{bucket}/{NAME}" || echo "$@"; }}'
     printed = run_bash(aws, f"{kubectl}\nKOPS_STATE_STORE=s3://my-new-kops-state\n{RESTART}true")
     assert ("delete pod" in printed) == is_restarted
+
+
+def follow_step_7(aws, cluster):
+    """With the tags and the options that the page names, in the shell that has the new state store."""
+    step = section(PAGE, "Come back").partition("### 7.")[2]
+    [tags] = re.findall("remove their tags (.*?), or DLM", step)
+    patterns = re.findall("`(.*?)`", tags.replace("…", "*"))
+    if "`TargetTags`" in step:
+        patterns += re.findall("([^,]+)=", aws.settings.get("TARGET_TAGS", ""))
+    options = [] if aws.has_stack else re.search("no stack, add `(.*?)`", step)[1].split()
+    store = cluster.write_control_files("my-new-kops-state", region=REGION)
+    cluster.write_spec(store, REGION, more={"subnets": [{"zone": f"{REGION}a"}]})
+
+    cluster.delete_groups("a")
+    for id in cluster.volumes.values():
+        keys = [key for key in aws.ec2.tags[id] if any(fnmatch(key, pattern) for pattern in patterns)]
+        aws.boto("ec2").delete_tags(Resources=[id], Tags=[{"Key": key} for key in keys])
+    accepted = aws.command("accept", NAME, *options, environment={"KOPS_STATE_STORE": store}, typed=f"{NAME}\n")
+    assert accepted.returncode == 0 and "Accepted the deletion" in accepted.stdout, accepted
+
+
+@pytest.mark.parametrize("case", cases(["usual"], ["restored before", "other target tags"]))
+def test_step_7_keeps_the_old_data_and_leaves_the_old_stack_quiet(aws, case):
+    stack = Stack(aws, TARGET_TAGS="backup=etcd") if case == "other target tags" else Stack(aws)
+    cluster = stack.add_cluster()
+    aws.boto("ec2").create_tags(Resources=[*cluster.volumes.values()], Tags=[{"Key": "backup", "Value": "etcd"}])
+    cluster.write_spec(STORE)
+    disk = aws.boto("ec2").create_volume(Size=8, AvailabilityZone="eu-west-2a")["VolumeId"]
+    aws.ec2.tags[disk] |= {"KubernetesCluster": NAME, f"kubernetes.io/cluster/{NAME}": "owned"}
+    aws.ec2.tags[disk] |= {"Name": f"{NAME}-dynamic-pvc-1", "kubernetes.io/created-for/pv/name": "pvc-1"}
+    aws.ec2.attach_volume(disk, cluster.control_plane_nodes[0], "/dev/xvdba")
+    if case == "restored before":
+        assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
+    aws.advance(days=2)
+    assert stack.run(minutes=30) == []
+    old, own = cluster.volumes, identity(aws, STORE)
+    snapshots = {id: one.volume.id for id, one in aws.ec2.snapshots.items() if one.volume.id in old.values()}
+
+    follow_step_7(aws, cluster)
+    assert stack.run(hours=1) == [], stack.text
+    # To save time, the schedules only run on days 1, 5 and 15, around the daily check and the daily list.
+    for days in (1, 4, 10):
+        aws.advance(hours=24 * days - 3)
+        assert stack.run(hours=3) == [] and aws.now.hour == 9, stack.text
+    assert {disk, *old.values()} <= aws.ec2.volumes.keys() and snapshots.keys() <= aws.ec2.snapshots.keys()
+
+    # On moving back, kops must not take the stale volumes.
+    cluster.create_by_kops(STORE)
+    assert not {*cluster.volumes.values()} & {*old.values()}
+    aws.advance(minutes=5)
+    oldest = next(id for id, volume in snapshots.items() if volume == old["main/a"])
+    done = aws.plan_and_restore({"cluster": NAME, "backup": oldest})
+    assert_runs_on(aws, cluster, volumes_of(done))
+    assert done["healthy"] and identity(aws, STORE) == own
+
+
+def test_step_7_works_without_a_stack(aws, cluster):
+    aws.invoke("converge", {})
+    aws.advance(days=2, minutes=30)
+    old = {*cluster.volumes.values(), *aws.ec2.snapshots}
+    follow_step_7(aws, cluster)
+    for days in (0, 15):
+        aws.advance(days=days)
+        audit = aws.command("audit", "--state", STORE)
+        assert audit.returncode == 0 and "deleted on purpose" in audit.stdout, audit
+    assert old <= {*aws.ec2.volumes, *aws.ec2.snapshots}
 
 
 def test_an_existing_rule_is_not_replaced(aws, cluster):
