@@ -8,7 +8,7 @@ import pytest
 from harness import template
 from harness.aws import SCHEDULED_EVENT
 from harness.images import database_in, sound_image
-from harness.invariants import event_to_apply, volumes_of
+from harness.invariants import event_to_apply, invoke_offered, volumes_of
 from harness.restore_helpers import ask, calls_of, plan, refusal
 from harness.shell import blocks
 
@@ -147,6 +147,34 @@ def test_the_topic_and_the_status_show_a_restore_without_the_stack(aws, cluster,
     # The tags of the replaced volumes show it, too.
     cluster.lose_volumes()
     assert (REPLACED in ask(aws, cluster, "status")["text"]) == (not is_lost)
+
+
+def test_the_status_offers_no_import_of_replaced_volumes_but_a_plan_after_a_loss(aws, cluster):
+    earlier = aws.plan_and_restore({"cluster": NAME})
+    assert "terraform import" in ask(aws, cluster, "status")["text"]
+    aws.launching_seconds = 200
+    id = run(aws, f"restore {NAME} --dry-run --local")["restore_id"]
+    later = aws.command_in_background("restore", NAME, "--id", id, "--local", "--state", STORE, "--yes")
+    aws.wait(until=lambda: cluster.volumes not in ({}, volumes_of(earlier)))
+    status = run(aws, f"status {NAME}")
+    assert not cluster.attached() and REPLACED in status["text"] and status["next_steps"] == []
+    assert later.result().returncode == 0
+
+    cluster.lose_volumes()
+    status = run(aws, f"status {NAME}")
+    [step] = status["next_steps"]
+    assert REPLACED in status["text"] and invoke_offered(aws, step)["stage"] == "planned"
+
+
+def test_whoever_forgets_local_is_told_where_the_restore_is(aws, cluster):
+    id = run(aws, f"restore {NAME} --yes --local")["restore_id"]
+    for command in ("status", "restore"):
+        error = json.loads(aws.command(command, NAME, "--id", id, "-o", "json").stdout)
+        assert error["errorType"] == "RestoreNotFound" and error["errorMessage"].startswith(
+            f"{NAME} has no restore or plan {id} here. One with --local or --file is only found with --local, on its "
+            "computer. Only the last"
+        )
+        assert run(aws, f"{command} {NAME} --id {id} --local")["stage"] == "done"
 
 
 def test_a_restore_is_announced_once_if_the_schedule_sees_its_volumes_one_by_one(aws):

@@ -154,10 +154,10 @@ def test_volumes_of_pods_that_were_created_deleted_or_moved(aws, tmp_path):
     of_a_node = create_volume(aws, {"KubernetesCluster": cluster.name})
 
     planned = ask(aws, cluster, "plan")
-    assert re.findall(r"\d+ volumes? \w+(?= since)", planned["text"]) == [
-        "1 volume created",
-        "2 volumes deleted",
-        "3 volumes moved",
+    assert re.findall(r"\d+ volumes? [\w ]+(?=, wh)", planned["text"]) == [
+        "1 volume created since the backup",
+        "2 volumes deleted or elsewhere",
+        "3 volumes moved since the backup",
     ]
     assert "All other nodes keep running" in planned["text"]
     text = work_on(aws, planned)["text"]
@@ -166,6 +166,27 @@ def test_volumes_of_pods_that_were_created_deleted_or_moved(aws, tmp_path):
     assert not any(id in text for id in (orphan, of_a_node, ids["stays"], ids["old-stays"], ids["old-idle"]))
     assert re.findall("delete volumeattachment (.*)", run_commands(aws, text)) == ["moves"]
     assert {name for name in now_on if aws.ec2.volumes[ids[name]].attachment} == {"stays", "old-stays"}
+
+
+def test_a_volume_in_another_region_is_not_said_to_be_deleted(aws, tmp_path):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    disk = create_volume(aws, tags_of_claim(cluster, "data"))
+    image = with_objects(sound_image("main", "a", "a"), tmp_path, attached_volume("data", disk, "first"))
+    put_on(aws, cluster, {"main/a": image})
+    aws.settings["STATE_STORE"] = cluster.write_control_files(BUCKET, region="eu-west-1")
+    aws.advance(minutes=10)
+    aws.move_to("eu-west-1")
+    cluster.create_by_kops(aws.settings["STATE_STORE"])
+    aws.advance(minutes=5)
+
+    planned = ask(aws, cluster, "plan")
+    assert "1 volume deleted or elsewhere, whose pods can't start" in planned["text"]
+    [step] = [step for step in work_on(aws, planned)["next_steps"] if disk in step]
+    assert step.splitlines() == [
+        "These volumes of pods were deleted, or are in another Region or account, so their pods can't start. Create "
+        "them again from your own snapshots. Or, if no other cluster uses them, delete their claims:",
+        f"  {disk} of the PersistentVolume data",
+    ]
 
 
 def test_no_step_names_a_volume_or_a_node_of_another_cluster(aws, tmp_path):

@@ -128,7 +128,7 @@ impl Report<'_> {
             self.add_progress(&mut status, record, restore);
         }
         if record.latest().map(Restore::id) == Some(restore.id()) && !restore.is_drill {
-            status.next_steps = next_steps::of_restore(restore, state, self.shell, self.now);
+            status.next_steps = next_steps::of_restore(restore, state, self);
         }
         with_text(status)
     }

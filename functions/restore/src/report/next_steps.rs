@@ -9,7 +9,9 @@ use etcd_backup_core::restore::{Action, Drift, Event, IDLE_MAX, MovedVolume, Pla
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
+
+use super::Report;
 
 /// For this time after its start, a cancelled restore is offered again with its options. The newest backup may have the
 /// state that the person wanted to leave. But after a later loss, an old `--at` would discard weeks of changes.
@@ -43,7 +45,8 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
 }
 
 /// The steps for the latest restore of a record.
-pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell, now: Timestamp) -> Vec<Advice> {
+pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Report) -> Vec<Advice> {
+    let Report { shell, now, .. } = report;
     if let Some(ClusterState::Deleted(deletion)) = state {
         return vec![after_deletion(deletion, &restore.plan, shell)];
     }
@@ -73,7 +76,8 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
         Stage::Done | Stage::Cancelled | Stage::Replaced if needs_restore => {
             vec![advice!("Apply a new plan, unless somebody has done that. Until then, {NO_KOPS}:").command(new_plan)]
         }
-        // Another restore may have replaced its volumes since.
+        // Its steps would import volumes into Terraform that another restore has replaced, or may have replaced.
+        Stage::Done if report.is_replaced => Vec::new(),
         Stage::Done if !is_in_use && matches!(state, Some(ClusterState::InUse { .. })) => Vec::new(),
         Stage::Done => after_restore(restore, shell),
         Stage::Cancelled if is_in_use => after_restore(restore, shell),
@@ -196,8 +200,8 @@ fn repairs(drift: &Drift, shell: &Shell) -> Vec<Advice> {
     }
     if !deleted.is_empty() {
         steps.push(advice!(
-            "These volumes of pods were deleted since the backup, so their pods can't start. Delete their claims, or \
-             create the volumes again from snapshots:\n{}",
+            "These volumes of pods were deleted, or are in another Region or account, so their pods can't start. \
+             Create them again from your own snapshots. Or, if no other cluster uses them, delete their claims:\n{}",
             deleted.lines(|(id, name)| format!("  {id} of the PersistentVolume {name}"))
         ));
     }

@@ -274,12 +274,12 @@ fn drift_rows(drift: &Drift) -> Vec<Row> {
     let mut rows = vec![("Nodes", nodes)];
 
     for (number, what, effect) in [
-        (drift.created_volumes.total, "created", "which the cluster won't know"),
-        (drift.deleted_volumes.total, "deleted", "whose pods can't start"),
-        (drift.moved_volumes.total, "moved", "which must be detached"),
+        (drift.created_volumes.total, "created since the backup", "which the cluster won't know"),
+        (drift.deleted_volumes.total, "deleted or elsewhere", "whose pods can't start"),
+        (drift.moved_volumes.total, "moved since the backup", "which must be detached"),
     ] {
         if number > 0 {
-            rows.push(("Pods", format!("{} {what} since the backup, {effect}", count(number, "volume"))));
+            rows.push(("Pods", format!("{} {what}, {effect}", count(number, "volume"))));
         }
     }
     if drift.are_volumes_unread {

@@ -108,7 +108,7 @@ pub struct Drift {
     pub moved_volumes: Truncated<MovedVolume, 100>,
     /// The volumes of pods that were created since, each with its claim as `namespace/name` if its tags tell.
     pub created_volumes: Truncated<(VolumeId, Option<String>), 50>,
-    /// The volumes of pods that no longer exist, each with the name of its PersistentVolume.
+    /// The volumes of pods that aren't in this Region and account, each with the name of its PersistentVolume.
     pub deleted_volumes: Truncated<(VolumeId, String), 50>,
     /// Whether the backup's nodes can't be decoded, so that nothing is known about them, or about moved volumes.
     pub are_nodes_unread: bool,

@@ -254,8 +254,8 @@ impl Problem {
             )
             .command(event.command(shell)),
             Self::RestoreNotFound(id) => advice!(
-                "{cluster} has no restore or plan {id}. Only the last {ENTRIES_MAX} restores and plans are kept. To \
-                 see the latest restore:"
+                "{cluster} has no restore or plan {id} here. One with --local or --file is only found with --local, on \
+                 its computer. Only the last {ENTRIES_MAX} restores and plans are kept. To see the latest restore:"
             )
             .command(shell.etcd_backup("status", cluster)),
             Self::IsDrill(id) => advice!("{id} is a drill, which restores nothing. To see what a restore would do:")
