@@ -67,10 +67,14 @@ Parameters:
   TargetTags:
     Type: String
     Default: k8s.io/role/master=1
+    AllowedPattern: '^.+=([^,]|\\,)*$'
+    ConstraintDescription: must be like a=1,b=2. SAM cuts a value at its first space, unless it has quotes of its own
     Description: Volumes with any of these tags are backed up. Format key=value, separated by commas.
   TagsToAdd:
     Type: String
     Default: SnapshotCreator=DLM
+    AllowedPattern: '^(.+=([^,]|\\,)*)?$'
+    ConstraintDescription: must be empty, or like a=1,b=2. SAM cuts a value at its first space, unless it has quotes of its own
     Description: Tags to add to each snapshot. Format key=value, separated by commas.
   SnapshotLock:
     Type: String

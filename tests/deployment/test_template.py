@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import urllib.request
@@ -25,7 +26,7 @@ from harness.fleet import kops_fleets
 from harness.invariants import UNUSED, event_to_agree, event_to_apply, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.programs import require, skip_outside_ci
-from harness.shell import blocks, run_with_real_cli
+from harness.shell import blocks, run_with_real_cli, section
 from harness.stack import metric
 from harness.template import policies
 
@@ -562,6 +563,42 @@ def test_the_state_store_is_asked_for_first_and_cannot_be_forgotten(release):
     assert "Default" not in store
     values = ["", " ", "bucket", "none,s3://one", "s3://one,", "s3://one//", "none", "s3://one/prefix/,s3://other"]
     assert [value for value in values if re.fullmatch(store["AllowedPattern"], value)] == values[-2:]
+
+
+def parsed_by_sam(overrides: str) -> dict[str, str]:
+    """What SAM's own parser makes of the words that a person types after `--parameter-overrides`."""
+    script = (
+        "import json, sys; from samcli.cli.types import CfnParameterOverridesType as Parser; "
+        "print(json.dumps(Parser().convert(tuple(sys.argv[1:]), None, None)))"
+    )
+    return json.loads(subprocess.check_output([ROOT / ".venv-sam/bin/python", "-c", script, *shlex.split(overrides)]))
+
+
+@pytest.mark.parametrize(("name", "setting"), [("TargetTags", "TARGET_TAGS"), ("TagsToAdd", "TAGS_TO_ADD")])
+def test_a_list_of_tags_that_sam_has_cut_is_refused(aws, release, name, setting):
+    parameter = json.loads((release / "template.json").read_text())["Parameters"][name]
+    whole = "SnapshotCreator=DLM, team=platform"
+    cut = parsed_by_sam(f'{name}="{whole}"')[name]
+    assert cut == "SnapshotCreator=DLM," and "SAM cuts" in parameter["ConstraintDescription"]
+    assert parsed_by_sam(f"""'{name}="{whole}"'""") == {name: whole}
+
+    valid, invalid = [parameter["Default"], whole, "a=", "a=1, b c=2", r"x=a/a\,b"], [cut, "a=1,", "a=1,Cost"]
+    if name == "TargetTags":
+        valid += [block.strip() for block in blocks("docs/guides/costs.md", "Root volumes", "text")]
+        invalid.append("")
+    else:
+        valid.append("")
+    assert [value for value in valid + invalid if re.fullmatch(parameter["AllowedPattern"], value)] == valid
+    for value in valid:
+        aws.invoke("converge", {"action": "plan"}, settings={setting: value})
+    for value in invalid:
+        with pytest.raises(FunctionError, match=setting):
+            aws.invoke("converge", {"action": "plan"}, settings={setting: value})
+
+
+def test_sam_keeps_the_spaces_in_the_example_of_the_page_on_settings():
+    [example] = re.findall("quotes of its own: `(.*?)`", section("docs/reference/settings.md", "Change a setting"))
+    assert parsed_by_sam(example) == {"AuditSchedule": "cron(0 9 * * ? *)"}
 
 
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
