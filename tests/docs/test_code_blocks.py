@@ -220,6 +220,21 @@ def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
     aws.boto("ec2").delete_snapshot(SnapshotId=snapshot)
 
 
+@pytest.mark.parametrize(("name", "is_deleted"), [("acceptance.k8s.local", True), ("k8s.mycompany.tld", False)])
+def test_the_acceptance_guide_only_deletes_its_own_cluster_and_then_its_bucket(aws, shell, name, is_deleted):
+    """Hours after step 1, the variables may be those of production."""
+    clusters = {"s3://etcd-backup-acceptance-1": "acceptance.k8s.local", "s3://my-kops-state": "k8s.mycompany.tld"}
+
+    def kops(store, *arguments):
+        store = arguments[arguments.index("--state") + 1] if "--state" in arguments else store
+        return clusters[store] == arguments[2] and clusters.pop(store)
+
+    [delete] = blocks("docs/guides/acceptance.md", "4. Delete the cluster")
+    variables = f"CLUSTER={name} ACCOUNT=1 KOPS_STATE_STORE=s3://my-kops-state"
+    printed = run_bash(aws, f'aws() {{ echo "$@"; }}\n{variables}\n{delete}true', shell, kops=kops)
+    assert "s3://my-kops-state" in clusters and ("s3 rb" in printed) == is_deleted
+
+
 def test_earlier_objects_and_the_snapshots_of_a_volume_are_found(aws, shell, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     cluster = aws.cluster(control_plane_nodes=1)

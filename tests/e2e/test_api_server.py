@@ -618,14 +618,15 @@ def test_the_runbook_gives_a_claim_with_an_empty_disk_its_saved_one(aws, k8s, tm
     k8s.run(save)
     k8s.run(patch.replace("NAME", new_volume), status=1)  # It is in use.
     if name == "gitops":
-        assert "already `Available`, skip the next command" in section(page, "PersistentVolumes")
+        assert "already `Available`, skip this patch" in section(page, "PersistentVolumes")
     else:
         [old] = re.findall(rf"^(\S+) .* Released +{name}/data-db-0 ", k8s.run("kubectl get pv").stdout, re.MULTILINE)
         k8s.run(patch.replace("NAME", old))
     if name == "step-4":
         k8s.run(f"kubectl -n {name} delete statefulset db --cascade=orphan")
+    [delete] = re.findall("`(kubectl -n blog delete .*?)`", section(page, "PersistentVolumes"))
     # There is no kubelet to end the pod, and no scheduler to keep its successor away from the old claim.
-    k8s.run(f"kubectl -n {name} delete pvc/data-db-0 pod/db-0 --wait=false")
+    k8s.run(delete.replace("blog", name).replace("CLAIM", "data-db-0").replace("POD", "db-0") + " --wait=false")
     k8s.wait_for(
         f"kubectl get pv {new_volume} | grep Released || {{ kubectl -n {name} delete pod db-0 --force; false; }}"
     )
