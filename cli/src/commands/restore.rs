@@ -84,7 +84,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         return Ok(watch::exit_code(&offered));
     }
     if offered.stage == Stage::Planned {
-        meet_unfinished(&mut offered, arguments.yes, client).await?;
+        warn_or_refuse_if_unfinished(&mut offered, arguments.yes, client).await?;
     }
     // A job that is run again must not discard the changes since its first restore. With `--id`, it means this plan.
     if let Some(at) = offered.already_restored_at.filter(|_| arguments.yes && arguments.id.is_none()) {
@@ -125,7 +125,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
 /// Keeps a plan from replacing a restore unnoticed. With `--local`, the plan doesn't know the stack's record.
 ///
 /// People add `--local` if the stack doesn't work, so this doesn't wait long for it.
-async fn meet_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_>) -> Result<(), Failure> {
+async fn warn_or_refuse_if_unfinished(plan: &mut Status, is_unasked: bool, client: &Client<'_>) -> Result<(), Failure> {
     let event = Event::new(Action::Status, &plan.cluster);
     if client.shell().is_local
         && !plan.options.contains_key("file")

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_core::cluster::tags::{Membership, RESTORE, is_findable};
+use etcd_backup_core::cluster::tags::{Membership, is_findable};
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::restore::{Problem, Replacement, Warning};
@@ -178,7 +178,7 @@ fn old_volumes<'a>(situation: &'a Situation, key: &MemberKey) -> Vec<&'a Volume>
     let (found, mut hidden): (Vec<_>, Vec<_>) = volumes.into_iter().partition(is_found);
     let is_well_tagged = |volume: &&Volume| matches!(Membership::of(&volume.tags), Some(Ok(_)));
     let current = found.into_iter().filter(is_well_tagged).max_by_key(|volume| volume.attachment.is_some());
-    hidden.sort_by_key(|volume| (volume.attachment.is_none(), volume.tags.contains_key(RESTORE), volume.created));
+    hidden.sort_by_key(|volume| (volume.attachment.is_none(), volume.is_staged(), volume.created));
     current.into_iter().chain(hidden).collect()
 }
 
