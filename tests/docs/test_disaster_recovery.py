@@ -18,7 +18,7 @@ from harness.invariants import assert_runs_on, volumes_of
 from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.replica import BUCKET, REGION, Replica, deploy_bucket, versions
-from harness.restore_helpers import ask
+from harness.restore_helpers import STAGES, ask, stopped_at
 from harness.shell import blocks, kops_of, run_bash, section
 from harness.stack import Stack
 from harness.template import policies
@@ -165,27 +165,41 @@ def test_kops_controller_is_only_restarted_when_it_would_read_the_new_bucket(aws
     assert ("delete pod" in printed) == is_restarted
 
 
-def follow_step_7(aws, cluster):
+def remove_tags(aws, id, text):
+    """Those that a text names, such as "`Name` and `k8s.io/…`"."""
+    patterns = re.findall("`(.*?)`", text.replace("…", "*"))
+    if keys := [key for key in aws.ec2.tags[id] if any(fnmatch(key, pattern) for pattern in patterns)]:
+        aws.boto("ec2").delete_tags(Resources=[id], Tags=[{"Key": key} for key in keys])
+
+
+def follow_step_7(aws, cluster, volumes):
     """With the tags and the options that the page names, in the shell that has the new state store."""
     step = section(PAGE, "Come back").partition("### 7.")[2]
     [tags] = re.findall("remove their tags (.*?), or DLM", step)
-    patterns = re.findall("`(.*?)`", tags.replace("…", "*"))
-    if "`TargetTags`" in step:
-        patterns += re.findall("([^,]+)=", aws.settings.get("TARGET_TAGS", ""))
+    if "`TargetTags`" in step and "TARGET_TAGS" in aws.settings:
+        tags += f" and `{aws.settings['TARGET_TAGS'].partition('=')[0]}`"
     options = [] if aws.has_stack else re.search("no stack, add `(.*?)`", step)[1].split()
     store = cluster.write_control_files("my-new-kops-state", region=REGION)
     cluster.write_spec(store, REGION, more={"subnets": [{"zone": f"{REGION}a"}]})
 
+    def accept():
+        return aws.command("accept", NAME, *options, environment={"KOPS_STATE_STORE": store}, typed=f"{NAME}\n").stdout
+
     cluster.delete_groups("a")
-    for id in cluster.volumes.values():
-        keys = [key for key in aws.ec2.tags[id] if any(fnmatch(key, pattern) for pattern in patterns)]
-        aws.boto("ec2").delete_tags(Resources=[id], Tags=[{"Key": key} for key in keys])
-    accepted = aws.command("accept", NAME, *options, environment={"KOPS_STATE_STORE": store}, typed=f"{NAME}\n")
-    assert accepted.returncode == 0 and "Accepted the deletion" in accepted.stdout, accepted
+    for id in {*volumes.values(), *cluster.volumes.values()}:
+        remove_tags(aws, id, tags)
+    said = accept()
+    if "because a restore" in said:
+        for id in aws.ec2.volumes:
+            if aws.ec2.tags[id]["KubernetesCluster"] == NAME and "created-for/pv" not in str(aws.ec2.tags[id]):
+                remove_tags(aws, id, re.search("remove the tags (.*) from all volumes", step)[1])
+        said = accept()
+    assert "Accepted the deletion" in said, said
 
 
-@pytest.mark.parametrize("case", cases(["usual"], ["restored before", "other target tags"]))
+@pytest.mark.parametrize("case", cases(["usual"], ["restored before", "other target tags", *STAGES]))
 def test_step_7_keeps_the_old_data_and_leaves_the_old_stack_quiet(aws, case):
+    """If `case` is a stage, a restore in the failing Region was abandoned there."""
     stack = Stack(aws, TARGET_TAGS="backup=etcd") if case == "other target tags" else Stack(aws)
     cluster = stack.add_cluster()
     aws.boto("ec2").create_tags(Resources=[*cluster.volumes.values()], Tags=[{"Key": "backup", "Value": "etcd"}])
@@ -199,9 +213,13 @@ def test_step_7_keeps_the_old_data_and_leaves_the_old_stack_quiet(aws, case):
     aws.advance(days=2)
     assert stack.run(minutes=30) == []
     old, own = cluster.volumes, identity(aws, STORE)
+    if case in STAGES:
+        stopped_at(aws, cluster, case)
+        aws.advance(hours=23, minutes=30)
+        stack.run(minutes=30)
     snapshots = {id: one.volume.id for id, one in aws.ec2.snapshots.items() if one.volume.id in old.values()}
 
-    follow_step_7(aws, cluster)
+    follow_step_7(aws, cluster, old)
     assert stack.run(hours=1) == [], stack.text
     # To save time, the schedules only run on days 1, 5 and 15, around the daily check and the daily list.
     for days in (1, 4, 10):
@@ -223,7 +241,7 @@ def test_step_7_works_without_a_stack(aws, cluster):
     aws.invoke("converge", {})
     aws.advance(days=2, minutes=30)
     old = {*cluster.volumes.values(), *aws.ec2.snapshots}
-    follow_step_7(aws, cluster)
+    follow_step_7(aws, cluster, cluster.volumes)
     for days in (0, 15):
         aws.advance(days=days)
         audit = aws.command("audit", "--state", STORE)
