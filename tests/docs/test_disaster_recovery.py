@@ -195,6 +195,8 @@ def follow_step_7(aws, cluster, volumes):
                 remove_tags(aws, id, re.search("remove the tags (.*) from all volumes", step)[1])
         said = accept()
     assert "Accepted the deletion" in said, said
+    # The disks of pods also have the tag by which the last paragraph selects.
+    assert not re.search("volume|snapshot|folder", step.split("Later, delete")[1])
 
 
 @pytest.mark.parametrize("case", cases(["usual"], ["restored before", "other target tags", *STAGES]))
