@@ -178,6 +178,20 @@ def test_new_volumes_are_like_the_old_ones_and_get_their_tags(aws):
     assert f"terraform import aws_ebs_volume.{volume_name} {new}" in answer["text"]
 
 
+@pytest.mark.parametrize("renamed", ["snapshot", "volume"])
+def test_kops_finds_the_new_volume_although_somebody_has_changed_a_name(aws, renamed):
+    cluster = small_cluster(aws)
+    [id] = aws.ec2.snapshots if renamed == "snapshot" else cluster.volumes.values()
+    aws.ec2.tags[id]["Name"] = "keep this one"
+    if renamed == "snapshot":
+        cluster.lose_volumes()
+    answer = aws.plan_and_restore({"cluster": cluster.name})
+    volumes = {*aws.ec2.volumes}
+    cluster.update_by_kops()
+    assert {*aws.ec2.volumes} == volumes
+    assert_runs_on(aws, cluster, volumes_of(answer))
+
+
 def test_the_iops_of_gp2_volumes_are_not_requested(aws):
     cluster = aws.cluster(control_plane_nodes=1, volume={"type": "gp2"})
     cluster.back_up()

@@ -58,9 +58,7 @@ pub fn of_member(
     set(&mut tags, &etcd, &value);
     set(&mut tags, tags::CLUSTER, cluster.as_str());
     set(&mut tags, &owned, "owned");
-    if !tags.contains_key(tags::NAME) {
-        set(&mut tags, tags::NAME, &tags::volume_name(cluster, key));
-    }
+    set(&mut tags, tags::NAME, &tags::volume_name(cluster, key));
     set(&mut tags, tags::ROLE_MASTER, "1");
     set(&mut tags, tags::ROLE_CONTROL_PLANE, "1");
     if !settings.targets(&tags)
