@@ -5,6 +5,7 @@ import json
 import pytest
 
 from harness.command import CTRL_C, QUESTION, without_control_codes
+from harness.emulated_aws.ec2 import tag_list
 from harness.emulated_aws.permissions import Need
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on, invoke_offered, volumes_of
@@ -279,6 +280,21 @@ def test_the_last_backups_of_a_deleted_cluster_need_the_option(aws, cluster):
     assert "--yes" not in planned["text"]
     assert len(prune(aws, "--deleted", "--yes")["deleted"]) == 9
     assert not aws.ec2.snapshots and not permissions.denied
+
+
+@pytest.mark.parametrize("key", ["kubernetes.io/created-for/pv/name", "CSIVolumeName"])
+def test_it_keeps_the_snapshots_of_a_pods_disk_that_has_the_tags_of_its_node(aws, cluster, key):
+    ec2 = aws.boto("ec2")
+    disk = ec2.create_volume(AvailabilityZone=f"{aws.region}a", Size=8)["VolumeId"]
+    tags = {key: "pvc-1", "KubernetesCluster": NAME, "k8s.io/role/master": "1"}
+    ec2.create_tags(Resources=[disk], Tags=tag_list(tags))
+    aws.advance(days=1)
+    [snapshot] = snapshots_of(aws, disk)
+    cluster.delete_by_kops(STORE)
+    ec2.delete_volume(VolumeId=disk)
+    aws.advance(days=15)
+    prune(aws, "--deleted", "--yes")
+    assert [*aws.ec2.snapshots] == [snapshot]
 
 
 def test_a_cluster_in_another_region_does_not_count_as_deleted(aws, cluster):

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tags::{
     CLUSTER, DLM_SCHEDULE, REPLACED_BY, RESTORE, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, WRITTEN_FOR, cluster_of,
-    has_etcd_tag, owner,
+    has_etcd_tag, is_of_pod, owner,
 };
 use crate::ids::{ClusterName, InstanceId, SnapshotId, VolumeId};
 
@@ -130,7 +130,9 @@ impl Snapshot {
 
     /// Whether it is of the root volume of a control-plane node, which has the cluster's private keys.
     pub fn is_of_root(&self) -> bool {
-        [ROLE_MASTER, ROLE_CONTROL_PLANE].iter().any(|role| self.tags.contains_key(*role)) && !has_etcd_tag(&self.tags)
+        let has_role = [ROLE_MASTER, ROLE_CONTROL_PLANE].iter().any(|role| self.tags.contains_key(*role));
+        // Some tools copy a node's tags to the disks of its pods, whose snapshots `prune` must keep.
+        has_role && !has_etcd_tag(&self.tags) && !is_of_pod(&self.tags)
     }
 
     pub fn key_arn(&self) -> Option<&str> {
