@@ -886,7 +886,8 @@ fn snapshot_tag_wrong() {
     assert_snapshot!(found(untag("SnapshotCreator")), @"snapshot_tag_wrong main/a");
     assert_snapshot!(found(untag(CLUSTER)), @"snapshot_tag_wrong main/a");
     assert_snapshot!(found(untag("k8s.io/etcd/main")), @"snapshot_tag_wrong main/a");
-    assert_snapshot!(found(untag(NAME)), @"");
+    assert_snapshot!(found(untag(NAME)), @"snapshot_tag_wrong main/a");
+    assert_snapshot!(found(untag("kubernetes.io/cluster/k8s")), @"");
     assert_snapshot!(found(|account| {
         untag(CLUSTER)(account);
         account.policies.ours[0].modified = time("22T06:31");
@@ -1047,7 +1048,7 @@ fn advice_on_backups() {
     // One tag is missing on six snapshots.
     assert_snapshot!(text("a,b,c", |account| tag_snapshots(account, "22T06:30", "SnapshotCreator", None)), @r#"
     WARNING  k8s  snapshot_tag_wrong
-    The tag SnapshotCreator is missing on the latest snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
+    The tag SnapshotCreator is missing or wrong on the latest snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
     Tag the snapshots:
     aws ec2 create-tags --region eu-west-2 --resources snap-main-a-22-06-30 snap-events-a-22-06-30 snap-main-b-22-06-30 snap-events-b-22-06-30 snap-main-c-22-06-30 snap-events-c-22-06-30 --tags '[{"Key":"SnapshotCreator","Value":"DLM"}]'
     More: etcd-backup explain snapshot_tag_wrong

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, Tags, owner};
-use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, create_tags, has_etcd_tag, is_quorum};
+use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner};
+use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, WrongTags, create_tags, has_etcd_tag, is_quorum};
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
 use itertools::Itertools;
@@ -96,7 +96,7 @@ fn has_other_finding(context: &Context, volume: &Volume) -> bool {
     context.account.is_dlm_stopped()
         || !context.settings.targets(&volume.tags)
         || has_wrong_tags(volume)
-        || missing_tags(context, volume).is_some_and(is_hidden)
+        || snapshot_corrections(context, volume).is_some_and(is_hidden)
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
@@ -152,20 +152,20 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
 
 /// Checks the latest snapshot that our schedules took of each volume. Other schedules may add other tags.
 ///
-/// The snapshots of a cluster that lack the same tags have one finding.
+/// The snapshots of a cluster that need the same tags have one finding.
 pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     let mut causes: BTreeMap<(Option<ClusterName>, Vec<String>), Vec<_>> = BTreeMap::new();
     for volume in context.account.etcd_volumes() {
-        if let Some((snapshot, missing)) = missing_tags(context, volume) {
+        if let Some((snapshot, right)) = snapshot_corrections(context, volume) {
             let cluster = owner(&volume.tags).map(|(cluster, _)| cluster);
-            let keys = missing.keys().cloned().collect();
-            causes.entry((cluster, keys)).or_default().push((volume, snapshot, missing));
+            let keys = right.keys().cloned().collect();
+            causes.entry((cluster, keys)).or_default().push((volume, snapshot, right));
         }
     }
     let findings = causes.into_iter().map(|((cluster, keys), found)| {
         let snapshots = found.iter().map(|(volume, snapshot, _)| format!("{} of {}", snapshot.id, described(volume)));
         let message = format!(
-            "The tag {} is missing on the latest snapshots: {}.",
+            "The tag {} is missing or wrong on the latest snapshots: {}.",
             sanitize(&keys.join(" and ")),
             short_list(snapshots, NAMED_MAX)
         );
@@ -181,8 +181,8 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// The latest snapshot that our schedules took of a volume, and the tags that it lacks. `None` if it lacks none.
-fn missing_tags<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
+/// A volume's latest snapshot from our schedules, and the right values of its missing or wrong tags, if it has any.
+fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
     let policy = context.account.adopted_policy()?;
     // First the volume's tags must be corrected, because DLM copies them.
     if has_wrong_tags(volume) {
@@ -199,17 +199,25 @@ fn missing_tags<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapsh
     if policy.modified > latest.started {
         return None;
     }
-    let mut missing: Tags = context.settings.tags_to_add.iter().cloned().collect();
-    missing.retain(|key, value| latest.tags.get(key) != Some(value));
+    let fit_together = |tags| WrongTags::find(tags, Vec::new()).is_none();
+    let (volume_fits, snapshot_fits) = (fit_together(&volume.tags), fit_together(&latest.tags));
+    let mut right: Tags = context.settings.tags_to_add.iter().cloned().collect();
     for (key, value) in &volume.tags {
-        if (key == CLUSTER || key.starts_with(ETCD)) && !latest.tags.contains_key(key) {
-            missing.insert(key.clone(), value.clone());
+        let names_member = key == CLUSTER || key.starts_with(ETCD);
+        // kops's other tags aren't compared, because an upgrade adds them to the volume.
+        let is_compared = names_member || key == NAME || key == ROLE_MASTER;
+        // The volume may be the one that is wrong, and its mistake must not be copied to a good snapshot.
+        let trusts_volume =
+            if latest.tags.contains_key(key) { volume_fits && !snapshot_fits } else { volume_fits || names_member };
+        if is_compared && trusts_volume {
+            right.insert(key.clone(), value.clone());
         }
     }
-    (!missing.is_empty()).then_some((latest, missing))
+    right.retain(|key, value| latest.tags.get(key) != Some(value));
+    (!right.is_empty()).then_some((latest, right))
 }
 
-/// How to add the missing tags. If the DLM policy doesn't add them, it comes first.
+/// How to correct the tags. If the DLM policy doesn't add them, it comes first.
 fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> Advice {
     let policy = context.account.adopted_policy();
     let mut schedules =

@@ -36,8 +36,8 @@ pub enum WrongTags {
 impl WrongTags {
     /// Finds the wrong tags of a volume. `None` if all are right.
     ///
-    /// `others` has the tags of the cluster's other etcd volumes. A tag that they lack isn't missing, because old
-    /// versions of kops don't write all of them.
+    /// `others` has the tags of the cluster's other etcd volumes. They show whether a role or the tag `owned` is
+    /// missing, because old versions of kops don't write all of those.
     pub fn find(tags: &Tags, others: Vec<&Tags>) -> Option<Self> {
         let Some((right, foreign)) = corrections(tags, others) else {
             return Membership::of(tags)?.err().map(Self::Unclear);
@@ -80,29 +80,28 @@ impl WrongTags {
 /// The right values of tags that are wrong or missing, and the keys of tags that must be deleted.
 ///
 /// `None` if it is unclear which member the volume belongs to.
-fn corrections<'a>(tags: &'a Tags, mut others: Vec<&Tags>) -> Option<(Tags, Vec<&'a str>)> {
+fn corrections<'a>(tags: &'a Tags, mut peers: Vec<&Tags>) -> Option<(Tags, Vec<&'a str>)> {
     let (cluster, key) = owner(tags)?;
     let owned = format!("{CLUSTER_OWNED}{cluster}");
     let etcd = format!("{ETCD}{}", key.etcd_cluster);
 
-    others.retain(|other| other.contains_key(&etcd));
+    // A volume is compared with the other members of its etcd cluster, and an only member with the other etcd clusters.
+    if peers.iter().any(|peer| peer.contains_key(&etcd)) {
+        peers.retain(|peer| peer.contains_key(&etcd));
+    }
     let mut right = Tags::new();
-    for key in [CLUSTER, &owned, ROLE_MASTER, ROLE_CONTROL_PLANE] {
-        if let Some(value) = others.first().and_then(|other| other.get(key))
-            && others.iter().all(|other| other.get(key) == Some(value))
-        {
-            right.insert(key.to_owned(), value.clone());
+    for (key, value) in [(owned.as_str(), "owned"), (ROLE_MASTER, "1"), (ROLE_CONTROL_PLANE, "1")] {
+        if tags.contains_key(key) || !peers.is_empty() && peers.iter().all(|peer| peer.contains_key(key)) {
+            right.insert(key.to_owned(), value.to_owned());
         }
     }
-    if tags.contains_key(CLUSTER) || !tags.contains_key(&owned) {
-        right.insert(CLUSTER.to_owned(), cluster.to_string());
-    }
+    right.insert(CLUSTER.to_owned(), cluster.to_string());
     right.insert(NAME.to_owned(), volume_name(&cluster, &key));
     let value = tags.get(&etcd).and_then(|value| parse_members(value));
     if value.is_none_or(|(member, _)| member != key.member) {
-        let of_others =
-            others.iter().filter_map(|other| parse_members(other.get(&etcd)?)).flat_map(|(_, all_members)| all_members);
-        let all_members: BTreeSet<&str> = of_others.chain([key.member.as_str()]).collect();
+        let of_peers =
+            peers.iter().filter_map(|peer| parse_members(peer.get(&etcd)?)).flat_map(|(_, all_members)| all_members);
+        let all_members: BTreeSet<&str> = of_peers.chain([key.member.as_str()]).collect();
         let all_members = Vec::from_iter(all_members).join(",");
         right.insert(etcd.clone(), format!("{}/{all_members}", key.member));
     }
@@ -194,6 +193,9 @@ mod tests {
         }
         // Without another volume, nothing shows which tags this version of kops writes.
         assert_eq!(found("-kubernetes.io/cluster/x", true), "");
+        assert_eq!(found("kubernetes.io/cluster/x=shared", true), "kubernetes.io/cluster/x=owned");
+        assert_eq!(found("k8s.io/role/control-plane=0", true), "k8s.io/role/control-plane=1");
+        assert_eq!(found("-KubernetesCluster", true), "KubernetesCluster=x");
         assert_eq!(found("KubernetesCluster=y", true), "KubernetesCluster=x");
         assert_eq!(found("KubernetesCluster=y Name=a", true), "unclear");
     }
