@@ -84,12 +84,6 @@ pub fn is_destructive(event: &Value) -> bool {
 ///
 /// If the event is refused. If a restore has begun, its problem is in the response instead.
 pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Result<Response, Error> {
-    if settings.records.is_none() {
-        bail!(
-            InvalidSetting,
-            "RESTORES_TABLE=\"\": expected the name of the DynamoDB table for the records of restores"
-        );
-    }
     if invocation.is_nondestructive && is_destructive(&invocation.event) {
         bail!(
             InvalidEvent,

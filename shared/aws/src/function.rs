@@ -3,6 +3,7 @@
 use std::fmt;
 
 use aws_lambda_events::eventbridge::EventBridgeEvent;
+use etcd_backup_core::bail;
 use etcd_backup_core::error::{Error, ErrorKind, read_event};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -135,6 +136,13 @@ where
     let (handle, aws, settings) = (&handle, &aws, &settings);
     let respond = |event: LambdaEvent<Value>| async move {
         let settings = settings.clone()?;
+        // All other variables have defaults, with which the audit would succeed and tell nobody of a loss.
+        if settings.records.is_none() {
+            bail!(
+                InvalidSetting,
+                "RESTORES_TABLE isn't set, so this function may have lost its environment variables."
+            );
+        }
         let invocation = Invocation::new(event, &settings)?;
         let aws = Aws { profile: invocation.shell.profile.clone(), ..aws.clone() };
         // The future of a whole function is too large for the stack.
