@@ -210,6 +210,7 @@ def _call(aws: Any, arguments: list[str]) -> str:
         else:
             values.append(argument)
     assert words.pop("region", [aws.region]) == [aws.region]
+    assert words.pop("output", ["json"]) == ["json"]
     if client.can_paginate(operation):
         words.pop("max-items", None)
     parameters = {}

@@ -30,7 +30,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     let mut steps = Vec::new();
     if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
         let why = match state {
-            ClusterState::InUse { .. } => "The etcd volumes still exist. To lose nothing",
+            ClusterState::InUse { .. } => "The etcd volumes still exist. To lose less",
             _ => "The volumes that are left may have newer data. To keep it",
         };
         steps.push(
