@@ -86,3 +86,17 @@ def test_snapshots_from_before_an_upgrade_or_new_members_are_right(aws):
     for change in [{"kops": "1.26"}, {"control_plane_nodes": 3}]:
         cluster.update_by_kops(**change)
         assert "_tag_wrong" not in aws.invoke("audit", {})["text"], change
+
+
+def test_a_tag_that_hides_no_snapshot_is_not_blamed_for_a_missed_run(aws):
+    _, volume, snapshot = backed_up(aws, control_plane_nodes=1)
+    aws.dlm_misses_runs = True
+    aws.advance(days=1)
+    spoil(aws, snapshot, "Name", "keep this one")
+    spoil(aws, volume, "k8s.io/role/control-plane", None)
+    found = {(one["severity"], one["kind"]) for one in aws.invoke("audit", {})["findings"]}
+    assert {
+        ("critical", "snapshot_missing"),
+        ("warning", "snapshot_tag_wrong"),
+        ("warning", "volume_tag_wrong"),
+    } <= found

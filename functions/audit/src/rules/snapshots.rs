@@ -59,8 +59,8 @@ pub fn with_effect<'a>(
     context: &Context,
     volumes: impl IntoIterator<Item = &'a Volume>,
 ) -> Finding {
-    let members = volumes.into_iter().filter(|one| lacks_snapshot(context, one)).filter_map(|one| owner(&one.tags));
-    if let Some((name, key)) = members.min_by_key(|(_, key)| !key.is_main()) {
+    let affected = volumes.into_iter().filter(|one| lacks_snapshot(context, one) && tags_hide_snapshot(context, one));
+    if let Some((name, key)) = affected.filter_map(|one| owner(&one.tags)).min_by_key(|(_, key)| !key.is_main()) {
         finding.message = finding
             .message
             .and(format!("So {key} of {name} has no snapshot since the run of {}.", utc(context.due_run)));
@@ -89,14 +89,16 @@ fn is_explained(context: &Context, cluster: &AuditedCluster, volumes: &[&Volume]
 
 /// Whether another finding says why a volume has no new snapshot.
 fn has_other_finding(context: &Context, volume: &Volume) -> bool {
+    context.account.is_dlm_stopped() || !context.settings.targets(&volume.tags) || tags_hide_snapshot(context, volume)
+}
+
+/// Whether wrong tags keep a volume's new snapshot from counting for its member.
+fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
     // DLM copies the volume's tags, and nobody finds a snapshot with wrong ones.
     let is_hidden = |(latest, _): (&Snapshot, Tags)| {
         latest.started >= context.due_run && !matches!(Membership::of(&latest.tags), Some(Ok(_)))
     };
-    context.account.is_dlm_stopped()
-        || !context.settings.targets(&volume.tags)
-        || has_wrong_tags(volume)
-        || snapshot_corrections(context, volume).is_some_and(is_hidden)
+    has_wrong_tags(volume) || snapshot_corrections(context, volume).is_some_and(is_hidden)
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
