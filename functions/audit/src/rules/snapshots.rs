@@ -98,11 +98,11 @@ fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
     let is_hidden = |(latest, _): (&Snapshot, Tags)| {
         latest.started >= context.due_run && !matches!(Membership::of(&latest.tags), Some(Ok(_)))
     };
-    has_wrong_tags(volume) || snapshot_corrections(context, volume).is_some_and(is_hidden)
+    is_member_unclear(volume) || snapshot_corrections(context, volume).is_some_and(is_hidden)
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
-fn has_wrong_tags(volume: &Volume) -> bool {
+fn is_member_unclear(volume: &Volume) -> bool {
     let Some(Ok(membership)) = Membership::of(&volume.tags) else {
         return has_etcd_tag(&volume.tags);
     };
@@ -187,7 +187,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
 fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
     let policy = context.account.adopted_policy()?;
     // First the volume's tags must be corrected, because DLM copies them.
-    if has_wrong_tags(volume) {
+    if is_member_unclear(volume) {
         return None;
     }
     let is_ours =
@@ -203,15 +203,17 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'
     }
     let fit_together = |tags| WrongTags::find(tags, Vec::new()).is_none();
     let (volume_fits, snapshot_fits) = (fit_together(&volume.tags), fit_together(&latest.tags));
+    // kops's other tags aren't compared, because an upgrade adds them to the volume.
+    let is_compared = |key: &str| [CLUSTER, NAME, ROLE_MASTER].contains(&key) || key.starts_with(ETCD);
     let mut right: Tags = context.settings.tags_to_add.iter().cloned().collect();
-    for (key, value) in &volume.tags {
-        let names_member = key == CLUSTER || key.starts_with(ETCD);
-        // kops's other tags aren't compared, because an upgrade adds them to the volume.
-        let is_compared = names_member || key == NAME || key == ROLE_MASTER;
+    for (key, value) in volume.tags.iter().filter(|(key, _)| is_compared(key)) {
         // The volume may be the one that is wrong, and its mistake must not be copied to a good snapshot.
-        let trusts_volume =
-            if latest.tags.contains_key(key) { volume_fits && !snapshot_fits } else { volume_fits || names_member };
-        if is_compared && trusts_volume {
+        let trusts_volume = match latest.tags.get(key) {
+            Some(_) => volume_fits && !snapshot_fits,
+            None if key == NAME || key == ROLE_MASTER => volume_fits,
+            None => true, // `is_member_unclear` has checked the cluster and the etcd tag.
+        };
+        if trusts_volume {
             right.insert(key.clone(), value.clone());
         }
     }

@@ -85,13 +85,14 @@ fn corrections<'a>(tags: &'a Tags, mut peers: Vec<&Tags>) -> Option<(Tags, Vec<&
     let owned = format!("{CLUSTER_OWNED}{cluster}");
     let etcd = format!("{ETCD}{}", key.etcd_cluster);
 
-    // A volume is compared with the other members of its etcd cluster, and an only member with the other etcd clusters.
+    // The peers are the other members of its etcd cluster. If it has none, the other etcd clusters' volumes count.
     if peers.iter().any(|peer| peer.contains_key(&etcd)) {
         peers.retain(|peer| peer.contains_key(&etcd));
     }
     let mut right = Tags::new();
     for (key, value) in [(owned.as_str(), "owned"), (ROLE_MASTER, "1"), (ROLE_CONTROL_PLANE, "1")] {
-        if tags.contains_key(key) || !peers.is_empty() && peers.iter().all(|peer| peer.contains_key(key)) {
+        let peers_have_it = !peers.is_empty() && peers.iter().all(|peer| peer.contains_key(key));
+        if tags.contains_key(key) || peers_have_it {
             right.insert(key.to_owned(), value.to_owned());
         }
     }
