@@ -1,7 +1,7 @@
 //! The calls to AWS as plain functions, and the code that runs a Lambda function.
 //!
 //! If AWS refuses a call or doesn't answer, a function returns an [`AwsError`](etcd_backup_core::error::AwsError). The
-//! SDK has then retried throttling for about 20 seconds, and other temporary errors for about 3. A function only has a
+//! SDK has then retried throttling for about 13 seconds, and other temporary errors for about 3. A function only has a
 //! section on errors if it can fail in another way.
 //!
 //! Other crates don't see SDK types, except DLM's `PolicyDetails`. The endpoint, the Region and the credentials come
@@ -44,7 +44,7 @@ use aws_smithy_types::config_bag::ConfigBag;
 use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;
 
-/// With these values, the SDK retries throttling for about 20 seconds. That is enough if other tools have used up the
+/// With these values, the SDK retries throttling for about 13 seconds. That is enough if other tools have used up the
 /// rate limit. Other temporary errors get about 3 seconds, since the SDK's behaviour version of 2026-11-10.
 const ATTEMPTS_MAX: u32 = 8;
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
