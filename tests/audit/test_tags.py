@@ -81,6 +81,33 @@ def test_the_volume_is_corrected_before_its_snapshot(aws, value):
     assert tags_of(aws, *right) == right
 
 
+@pytest.mark.parametrize(
+    ("of_volume", "of_snapshot"),
+    [
+        ({"Name": f"a.etcd-events.{NAME}"}, {}),
+        ({"Name": f"c.etcd-main.{NAME}"}, {"Name": f"c.etcd-main.{NAME}"}),
+        ({"KubernetesCluster": "other.mycompany.tld"}, {"Name": "keep this one"}),
+    ],
+)
+def test_a_snapshot_does_not_follow_its_volume_to_another_member(aws, of_volume, of_snapshot):
+    _, volume, snapshot = backed_up(aws, control_plane_nodes=1, etcd_clusters=("main",), kops="1.8")
+    aws.ec2.tags[volume].update(of_volume)
+    aws.ec2.tags[snapshot].update(of_snapshot)
+    before = tags_of(aws, snapshot)
+    assert "volume_tag_wrong" in audit_and_paste(aws)
+    audit_and_paste(aws)
+    assert tags_of(aws, snapshot) == before
+
+
+def test_a_renamed_snapshot_keeps_the_members_of_its_time(aws):
+    cluster, _, snapshot = backed_up(aws, control_plane_nodes=1)
+    right = tags_of(aws, snapshot)
+    spoil(aws, snapshot, "Name", "keep this one")
+    cluster.update_by_kops(control_plane_nodes=3)
+    audit_and_paste(aws)
+    assert tags_of(aws, snapshot) == right
+
+
 def test_snapshots_from_before_an_upgrade_or_new_members_are_right(aws):
     cluster, *_ = backed_up(aws, control_plane_nodes=1, kops="1.25")
     for change in [{"kops": "1.26"}, {"control_plane_nodes": 3}]:

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner};
+use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner, parse_members};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, WrongTags, create_tags, has_etcd_tag, is_quorum};
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
@@ -187,7 +187,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
 fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
     let policy = context.account.adopted_policy()?;
     // First the volume's tags must be corrected, because DLM copies them.
-    if is_member_unclear(volume) {
+    if is_member_unclear(volume) || has_changed_member(context, volume) {
         return None;
     }
     let is_ours =
@@ -201,14 +201,16 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'
     if policy.modified > latest.started {
         return None;
     }
-    let fit_together = |tags| WrongTags::find(tags, Vec::new()).is_none();
     let (volume_fits, snapshot_fits) = (fit_together(&volume.tags), fit_together(&latest.tags));
     // kops's other tags aren't compared, because an upgrade adds them to the volume.
     let is_compared = |key: &str| [CLUSTER, NAME, ROLE_MASTER].contains(&key) || key.starts_with(ETCD);
+    let member = |value| parse_members(value).map(|(member, _)| member);
     let mut right: Tags = context.settings.tags_to_add.iter().cloned().collect();
     for (key, value) in volume.tags.iter().filter(|(key, _)| is_compared(key)) {
         // The volume may be the one that is wrong, and its mistake must not be copied to a good snapshot.
         let trusts_volume = match latest.tags.get(key) {
+            // The list of members may have changed since, and `--copy` needs the snapshot's own.
+            Some(own) if key.starts_with(ETCD) && member(own) == member(value) => false,
             Some(_) => volume_fits && !snapshot_fits,
             None if key == NAME || key == ROLE_MASTER => volume_fits,
             None => true, // `is_member_unclear` has checked the cluster and the etcd tag.
@@ -219,6 +221,20 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'
     }
     right.retain(|key, value| latest.tags.get(key) != Some(value));
     (!right.is_empty()).then_some((latest, right))
+}
+
+/// Whether the tags of a volume or snapshot show no mistake by themselves.
+fn fit_together(tags: &Tags) -> bool {
+    WrongTags::find(tags, Vec::new()).is_none()
+}
+
+/// Whether a volume names another member or cluster than its newest snapshot whose tags fit together.
+///
+/// With the volume's tags, a restore would no longer find a snapshot for the member whose data it has.
+fn has_changed_member(context: &Context, volume: &Volume) -> bool {
+    let newest_first = context.taken_of(&volume.id).iter().sorted_by_key(|one| one.started).rev();
+    let before = newest_first.filter(|one| fit_together(&one.tags)).find_map(|one| owner(&one.tags));
+    before.is_some() && before != owner(&volume.tags)
 }
 
 /// How to correct the tags. If the DLM policy doesn't add them, it comes first.

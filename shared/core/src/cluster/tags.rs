@@ -139,7 +139,7 @@ impl Membership {
 }
 
 /// Parses `<member>/<all members>` as protokube does: one `/`, and the member is in the list.
-pub(crate) fn parse_members(value: &str) -> Option<(&str, Vec<&str>)> {
+pub fn parse_members(value: &str) -> Option<(&str, Vec<&str>)> {
     let (member, list) = value.trim().split_once('/')?;
     let all: Vec<&str> = list.split(',').collect();
     let is_valid = all.iter().all(|name| is_valid_name(name)) && all.contains(&member);
