@@ -125,9 +125,8 @@ def test_the_name_of_a_volume_counts_if_it_has_the_etcd_tag_of_another_member(aw
     tags = aws.ec2.tags[cluster.volumes["main/a"]]
     tags["k8s.io/etcd/main"] = "b/a,b,c"
     audit = aws.invoke("audit", {})
-    assert len(audit["findings"]) == audit["text"].count("\naws ") == 1
-    run_commands(aws, audit["text"])
-    assert tags["k8s.io/etcd/main"] == "a/a,b,c"
+    assert [(one["kind"], one["member"]) for one in audit["findings"]] == [("volume_tag_wrong", "a")]
+    assert "\naws " not in audit["text"]
 
 
 def test_the_printed_command_keeps_a_volume_that_would_be_deleted_with_its_control_plane_node(aws):

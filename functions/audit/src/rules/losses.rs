@@ -11,7 +11,7 @@ use etcd_backup_core::state::{ClusterState, Uncertainty, VolumeFault};
 use itertools::Itertools;
 
 use super::state_store::backups_stopped;
-use super::volumes::remove_from_cluster;
+use super::volumes::{open_question, remove_from_cluster};
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
@@ -32,7 +32,12 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     if cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
         return Vec::new();
     }
-    let next_step = next_step(context, cluster);
+    let mut next_step = next_step(context, cluster);
+    if let Some(question) = open_question(cluster) {
+        // The question's topic must come last, because the runbook for a lost member runs kops.
+        let topic = Advice::default().topic("volume_tag_wrong");
+        next_step = question.then("Only if a volume is still missing then:").then(next_step).then(topic);
+    }
     if health.all_members().all(|member| member.volume.is_none()) {
         let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
         return vec![all_lost(cluster, message, next_step, None).obstacle_if(cluster.backups.is_empty())];

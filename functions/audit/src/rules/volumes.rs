@@ -1,7 +1,7 @@
 //! The rules about the volumes that exist.
 
-use etcd_backup_core::advice::advice;
-use etcd_backup_core::cluster::tags::{ETCD, Tags, is_findable, owner};
+use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::cluster::tags::{ETCD, Membership, Tags, is_findable, owner};
 use etcd_backup_core::cluster::{Volume, VolumeState, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::format::utc;
@@ -30,6 +30,28 @@ pub fn is_detached_duplicate(context: &Context, volume: &Volume) -> bool {
             let volumes = context.clusters.get(&name).and_then(|cluster| cluster.etcd.volumes.get(&key));
             volumes.is_some_and(|all| all.len() > 1)
         })
+}
+
+/// Asks whose data a volume has, if its `Name` and its etcd tag name two members.
+///
+/// Either tag may be the wrong one, and a command that guesses can take a running cluster down.
+/// Test: `test_no_command_guesses_the_member_of_a_volume`.
+fn member_question(volume: &Volume) -> Option<Advice> {
+    let (_, by_name) = owner(&volume.tags)?;
+    let by_etcd_tag = Membership::of(&volume.tags)?.ok()?.key;
+    (by_name != by_etcd_tag).then(|| {
+        advice!(
+            "The Name of {} says {by_name}, but its etcd tag says {by_etcd_tag}. Before anybody runs kops or replaces \
+             a node, find out whose data it has, correct the wrong tag, and audit again.",
+            volume.id
+        )
+        .topic("volume_tag_wrong")
+    })
+}
+
+/// The [`member_question`] about an attached volume. Until it is answered, members may only seem lost or duplicated.
+pub fn open_question(cluster: &AuditedCluster) -> Option<Advice> {
+    cluster.volumes().filter(|volume| volume.attachment.is_some()).find_map(member_question)
 }
 
 /// The volumes that have lost their etcd tag. A restore removes it on purpose.
@@ -119,7 +141,7 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
             let command = others.map(|volume| remove_from_cluster(context, volume)).reduce(ShellCommand::and);
             next_step = next_step.then(format!("To keep {}:", kept.id)).commands(command);
         }
-        let finding = Finding::critical(Kind::VolumeDuplicated, message, next_step);
+        let finding = Finding::critical(Kind::VolumeDuplicated, message, open_question(cluster).unwrap_or(next_step));
         findings.push(finding.of_member(key).with_cause("copy").obstacle_if(!has_stray));
     }
     findings
@@ -170,10 +192,11 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let mut tags = volume.tags.clone();
     tags.extend(lost_target_tag(context, volume).cloned());
     let wrong = WrongTags::find(&tags, others)?;
-    let name = described(volume);
-    let problem = wrong.problem();
+    let (name, problem, next_step) = match member_question(volume) {
+        Some(question) => (volume.id.to_string(), "its tags name two members".to_owned(), question),
+        None => (described(volume), wrong.problem(), wrong.next_step(&volume.id, context.shell)),
+    };
     let message = format!("Control-plane nodes or kops may not find {name}: {problem}.");
-    let next_step = wrong.next_step(&volume.id, context.shell);
     let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(problem);
     Some(with_effect(finding, context, [volume]))
 }
