@@ -223,7 +223,9 @@ impl Account {
     pub fn retain_clusters(&mut self, named: &BTreeSet<ClusterName>) {
         let is_wanted = |tags: &Tags| belongs_to(tags).is_some_and(|cluster| named.contains(&cluster));
         self.volumes.retain(|volume| is_wanted(&volume.tags));
-        self.snapshots.retain(|snapshot| is_wanted(&snapshot.tags));
+        // A snapshot may lack the tags of its volume.
+        let volumes = BTreeSet::from_iter(self.volumes.iter().map(|volume| &volume.id));
+        self.snapshots.retain(|snapshot| volumes.contains(&snapshot.volume_id) || is_wanted(&snapshot.tags));
         self.records.retain(|cluster, _| named.contains(cluster));
         self.named = named.clone();
     }
