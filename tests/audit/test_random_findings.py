@@ -224,6 +224,10 @@ def test_every_finding_is_true_and_none_is_missing(aws, seed):
         day.disturb()
         day.follow_advice()
         aws.reads_lag_seconds = 0
+        if happening == "remove_tag":
+            # DLM has taken snapshots while the volume lacked the tag.
+            assert day.found() == [("snapshot_tag_wrong", day.cluster.name, day.member)], day.audit["text"]
+            day.follow_advice()
         delete_old_snapshots(aws)
     day = Day(aws, clusters, chance)
     aws.advance(days=5)

@@ -5,7 +5,9 @@ from itertools import product
 
 import pytest
 
-from harness.invariants import run_commands
+from harness.emulated_aws.ec2 import tag_list
+from harness.invariants import invoke_offered, run_commands
+from harness.restore_helpers import ask, plan
 
 NAME = "k8s.mycompany.tld"
 FOUR_TAGS = ["KubernetesCluster", "Name", "k8s.io/etcd/main", "k8s.io/role/master"]
@@ -33,9 +35,9 @@ def spoil(aws, id, key, value):
         aws.ec2.tags[id][key] = value
 
 
-def audit_and_paste(aws):
+def audit_and_paste(aws, **event):
     """Returns the kinds of the findings."""
-    audit = aws.invoke("audit", {})
+    audit = aws.invoke("audit", event)
     changing = "aws (?!ec2 describe-)"
     if re.search(f"\n{changing}", audit["text"]):
         run_commands(aws, audit["text"], changing)
@@ -127,3 +129,75 @@ def test_a_tag_that_hides_no_snapshot_is_not_blamed_for_a_missed_run(aws):
         ("warning", "snapshot_tag_wrong"),
         ("warning", "volume_tag_wrong"),
     } <= found
+
+
+@pytest.mark.parametrize("clusters", [[], [NAME]])
+def test_the_snapshots_of_a_policy_that_copied_no_tags_become_backups(aws, clusters):
+    cluster = aws.cluster(NAME, control_plane_nodes=1)
+    aws.settings["HOURLY_RETAIN_COUNT"] = "2"
+    policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
+    for schedule in policy.details["Schedules"]:
+        schedule["CopyTags"] = False
+    aws.advance(days=3)
+    aws.invoke("converge", {})
+    aws.advance(hours=3)
+    ask(aws, cluster, "check")
+
+    def unlisted():
+        listed = aws.command("list", NAME, "--all").stdout
+        own = [one.id for one in aws.ec2.snapshots.values() if one.volume_id == cluster.volumes["main/a"]]
+        return [id for id in own if id not in listed]
+
+    assert len(unlisted()) == 3
+    assert {*audit_and_paste(aws, clusters=clusters)} == {"snapshot_tag_wrong"}
+    assert unlisted() == [] and audit_and_paste(aws, clusters=clusters) == []
+
+
+def test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded(aws):
+    """The old volume only loses its etcd tag, so DLM goes on. Later, Terraform adds that tag again."""
+    cluster, old, snapshot = backed_up(aws, control_plane_nodes=1)
+    ec2, tags = aws.boto("ec2"), tag_list(aws.ec2.tags[old])
+    new = ec2.create_volume(SnapshotId=snapshot, AvailabilityZone=f"{aws.region}a")["VolumeId"]
+    spoil(aws, old, "k8s.io/etcd/main", None)
+    ec2.terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    ec2.create_tags(Resources=[new], Tags=tags)
+    aws.advance(hours=3)
+    ec2.create_tags(Resources=[old], Tags=tags)
+    audit = aws.invoke("audit", {})
+    assert [finding["kind"] for finding in audit["findings"]] == ["volume_duplicated"]
+    run_commands(aws, re.search(f"To keep {new}:\n(.*)", audit["text"])[1])
+    assert aws.ec2.snapshots[plan(aws, cluster)["backup"]["id"]].volume_id == new
+
+
+SLIPS = [
+    {"Name": f"b.etcd-main.{NAME}"},
+    {"Name": f"a.etcd-events.{NAME}"},
+    {"Name": f"old-a.etcd-main.{NAME}"},
+    {"k8s.io/etcd/main": "b/a,b,c"},
+]
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_no_command_guesses_the_member_of_a_volume(aws, members):
+    cluster, volume, _ = backed_up(aws, control_plane_nodes=members)
+    right = dict(aws.ec2.tags[volume])
+    for slip in SLIPS:
+        aws.ec2.tags[volume] = right | slip
+        # The audit repeats the refusal of a check, with its commands.
+        ask(aws, cluster, "check")
+        text = aws.invoke("audit", {})["text"]
+        assert f"{volume}: its tags name two members.\nThe Name of {volume} says" in text, text
+        assert "\naws " not in text, text
+
+
+@pytest.mark.parametrize(("members", "lost"), [(1, ["main/a"]), (3, ["main/b", "main/c"])])
+def test_a_loss_beside_a_volume_that_names_two_members_still_says_how_to_restore(aws, members, lost):
+    cluster, *_ = backed_up(aws, control_plane_nodes=members)
+    volume = cluster.volumes["events/a"]
+    cluster.lose_volumes(*lost)
+    spoil(aws, volume, "Name", f"old-a.etcd-events.{NAME}")
+    aws.invoke("audit", {})
+    [alert] = [one["message"] for one in aws.messages if one["subject"].startswith("CRITICAL")]
+    assert "and audit again.\nOnly if a volume is still missing then:\nRestore the cluster." in alert
+    spoil(aws, volume, "Name", f"a.etcd-events.{NAME}")
+    assert invoke_offered(aws, alert.partition("\n\n")[0])["backup"]

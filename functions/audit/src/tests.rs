@@ -5,7 +5,7 @@
 mod truth;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
@@ -888,10 +888,88 @@ fn snapshot_tag_wrong() {
     assert_snapshot!(found(untag("k8s.io/etcd/main")), @"snapshot_tag_wrong main/a");
     assert_snapshot!(found(untag(NAME)), @"snapshot_tag_wrong main/a");
     assert_snapshot!(found(untag("kubernetes.io/cluster/k8s")), @"");
-    assert_snapshot!(found(|account| {
-        untag(CLUSTER)(account);
-        account.policies.ours[0].modified = time("22T06:31");
-    }), @"");
+    for (key, expected) in [(CLUSTER, "snapshot_tag_wrong main/a"), ("SnapshotCreator", "")] {
+        let found = found(|account| {
+            untag(key)(account);
+            account.policies.ours[0].modified = time("22T06:31");
+        });
+        assert_eq!(found, expected);
+    }
+}
+
+/// Changes the tags of a snapshot: `key=value` sets one, and `key` removes it.
+fn retag(snapshot: &mut Snapshot, changes: &str) {
+    let tags = Arc::make_mut(&mut snapshot.tags);
+    for change in changes.split_whitespace() {
+        match change.split_once('=') {
+            Some((key, value)) => tags.insert(key.to_owned(), value.to_owned()),
+            None => tags.remove(change),
+        };
+    }
+}
+
+#[test]
+fn tags_of_older_snapshots() {
+    for (changes, corrected) in [
+        // A restore doesn't find these.
+        ("k8s.io/etcd/main", Some("k8s.io/etcd/main")),
+        ("k8s.io/etcd/main=wrong k8s.io/role/master=0", Some("k8s.io/etcd/main and k8s.io/role/master")),
+        ("KubernetesCluster=wrong SnapshotCreator", Some(CLUSTER)),
+        // It finds these.
+        ("KubernetesCluster Name k8s.io/role/master", Some("KubernetesCluster and Name and k8s.io/role/master")),
+        ("KubernetesCluster Name=keep", Some(CLUSTER)),
+        ("Name=keep k8s.io/role/master=0 SnapshotCreator", None),
+        ("k8s.io/etcd/main=b/a,b,c", None),
+        ("k8s.io/etcd/main k8s.io/etcd/events=a/a,b,c", None),
+    ] {
+        let audit = audit_after(|account| retag(snapshot_of(account, "snap-main-a-20-06-00"), changes));
+        let place = "snap-main-a-20-06-00 of vol-main-a (main/a of k8s)";
+        let expected = corrected.map(|keys| format!("The tag {keys} is missing or wrong on these snapshots: {place}."));
+        let messages = audit.findings.iter().map(|finding| finding.message.to_string());
+        assert_eq!(Vec::from_iter(messages), Vec::from_iter(expected), "{changes}");
+    }
+}
+
+#[test]
+fn a_hidden_snapshot_stays_hidden_if_another_volume_may_have_been_in_use() {
+    for (changes, other, started, expected) in [
+        ("k8s.io/etcd/main", "vol-other", "21T06:00", ""),
+        ("k8s.io/etcd/main", "vol-other", "20T05:30", ""),
+        ("k8s.io/etcd/main", "vol-other", "20T05:29", "snapshot_tag_wrong main/a"),
+        ("k8s.io/etcd/main", "vol-ffffffff", "21T06:00", "snapshot_tag_wrong main/a"),
+        (NAME, "vol-other", "21T06:00", "snapshot_tag_wrong main/a"),
+    ] {
+        let found = found(|account| {
+            retag(snapshot_of(account, "snap-main-a-20-06-00"), changes);
+            let other = Volume { id: other.into(), ..volume("main", "a", "a,b,c") };
+            account.snapshots.push(snapshot(&other, SCHEDULE_NAME, time(started)));
+        });
+        assert_eq!(found, expected, "{changes} {other} {started}");
+    }
+}
+
+#[test]
+fn only_the_tag_that_hides_the_new_snapshots_is_critical() {
+    let audit = audit_after(|account| {
+        tag_snapshots(account, "22T06:00", "k8s.io/etcd/main", None);
+        retag(snapshot_of(account, "snap-main-a-20-06-00"), NAME);
+    });
+    let causes = Vec::from_iter(audit.findings.iter().map(|one| (one.severity, one.cause.as_deref())));
+    assert_eq!(causes, [(Severity::Critical, Some("k8s.io/etcd/main")), (Severity::Warning, Some(NAME))]);
+}
+
+#[test]
+fn a_command_tags_at_most_1000_snapshots() {
+    let audit = audit_after(|account| {
+        for minute in 0..1_001 {
+            let started = time("01T00:00") + SignedDuration::from_mins(minute);
+            let mut old = snapshot(&account.volumes[0], SCHEDULE_NAME, started);
+            retag(&mut old, NAME);
+            account.snapshots.push(old);
+        }
+    });
+    assert_eq!(audit.findings[0].volume_id, Some("vol-main-a".into()));
+    assert_eq!(audit.findings[0].next_step.to_string().matches("snap-").count(), 1_000);
 }
 
 /// The advice depends on how many members are left.
@@ -1007,6 +1085,35 @@ fn advice_on_wrong_tags() {
 }
 
 #[test]
+fn advice_on_a_volume_that_names_two_members() {
+    assert_snapshot!(text("a,b,c", |account| tag(account, "vol-main-a", NAME, "b.etcd-main.k8s")), @"
+    CRITICAL  k8s  volume_missing
+    main/a of k8s has no volume.
+    The Name of vol-main-a says main/b, but its etcd tag says main/a. Before anybody runs kops or replaces a node, find out whose data it has, correct the wrong tag, and audit again.
+    Only if a volume is still missing then:
+    The other members have all the data, so don't restore while kubectl works. Replace the member before another one fails.
+    More: etcd-backup explain volume_tag_wrong
+
+    CRITICAL  k8s  volume_duplicated
+    main/b of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-main-b (attached to i-b, created 1970-01-01 00:00 UTC). Its control-plane node may attach any of them.
+    The Name of vol-main-a says main/b, but its etcd tag says main/a. Before anybody runs kops or replaces a node, find out whose data it has, correct the wrong tag, and audit again.
+    More: etcd-backup explain volume_tag_wrong
+
+    WARNING  k8s  volume_tag_wrong
+    Control-plane nodes or kops may not find vol-main-a: its tags name two members.
+    The Name of vol-main-a says main/b, but its etcd tag says main/a. Before anybody runs kops or replaces a node, find out whose data it has, correct the wrong tag, and audit again.
+    More: etcd-backup explain volume_tag_wrong
+    ");
+    // A detached volume doesn't change the advice of other findings.
+    let text = text("a,b,c", |account| {
+        add_copy(account);
+        tag(account, "vol-copy", NAME, "b.etcd-main.k8s");
+        lose(account, &["vol-main-c"]);
+    });
+    assert!(text.contains("To keep vol-main-b:") && !text.contains("Only if"), "{text}");
+}
+
+#[test]
 fn advice_on_backups() {
     assert_snapshot!(text("a,b,c", |account| remove_since(account, "vol-main", "22T06:00")), @"
     CRITICAL  k8s  snapshot_missing
@@ -1048,7 +1155,7 @@ fn advice_on_backups() {
     // One tag is missing on six snapshots.
     assert_snapshot!(text("a,b,c", |account| tag_snapshots(account, "22T06:30", "SnapshotCreator", None)), @r#"
     WARNING  k8s  snapshot_tag_wrong
-    The tag SnapshotCreator is missing or wrong on the latest snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
+    The tag SnapshotCreator is missing or wrong on these snapshots: snap-main-a-22-06-30 of vol-main-a (main/a of k8s), snap-events-a-22-06-30 of vol-events-a (events/a of k8s), snap-main-b-22-06-30 of vol-main-b (main/b of k8s) and 3 more.
     Tag the snapshots:
     aws ec2 create-tags --region eu-west-2 --resources snap-main-a-22-06-30 snap-events-a-22-06-30 snap-main-b-22-06-30 snap-events-b-22-06-30 snap-main-c-22-06-30 snap-events-c-22-06-30 --tags '[{"Key":"SnapshotCreator","Value":"DLM"}]'
     More: etcd-backup explain snapshot_tag_wrong

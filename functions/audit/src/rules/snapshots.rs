@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner, parse_members};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, WrongTags, create_tags, has_etcd_tag, is_quorum};
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
@@ -21,6 +22,8 @@ use crate::runs::Runs;
 const GAP_AFTER_POLICY_CHANGE: SignedDuration = SignedDuration::from_hours(48);
 /// How many volumes or snapshots a message names.
 const NAMED_MAX: usize = 3;
+/// How many snapshots a command tags (EC2 API reference, `CreateTags`). The next audit has the rest.
+const TAGGED_MAX: usize = 1_000;
 
 pub fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let name = &cluster.name;
@@ -95,10 +98,17 @@ fn has_other_finding(context: &Context, volume: &Volume) -> bool {
 /// Whether wrong tags keep a volume's new snapshot from counting for its member.
 fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
     // DLM copies the volume's tags, and nobody finds a snapshot with wrong ones.
-    let is_hidden = |(latest, _): (&Snapshot, Tags)| {
-        latest.started >= context.due_run && !matches!(Membership::of(&latest.tags), Some(Ok(_)))
-    };
-    is_member_unclear(volume) || snapshot_corrections(context, volume).is_some_and(is_hidden)
+    is_member_unclear(volume)
+        || snapshot_corrections(context, volume).iter().any(|(snapshot, _)| is_new_and_hidden(context, snapshot))
+}
+
+fn is_new_and_hidden(context: &Context, snapshot: &Snapshot) -> bool {
+    snapshot.started >= context.due_run && !is_found(snapshot)
+}
+
+/// Whether a restore finds a snapshot by its tags.
+fn is_found(snapshot: &Snapshot) -> bool {
+    matches!(Membership::of(&snapshot.tags), Some(Ok(_)))
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
@@ -152,13 +162,13 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     })
 }
 
-/// Checks the latest snapshot that our schedules took of each volume. Other schedules may add other tags.
+/// Checks the snapshots that our schedules took of each volume. Other schedules may add other tags.
 ///
 /// The snapshots of a cluster that need the same tags have one finding.
 pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     let mut causes: BTreeMap<(Option<ClusterName>, Vec<String>), Vec<_>> = BTreeMap::new();
     for volume in context.account.etcd_volumes() {
-        if let Some((snapshot, right)) = snapshot_corrections(context, volume) {
+        for (snapshot, right) in snapshot_corrections(context, volume) {
             let cluster = owner(&volume.tags).map(|(cluster, _)| cluster);
             let keys = right.keys().cloned().collect();
             causes.entry((cluster, keys)).or_default().push((volume, snapshot, right));
@@ -167,15 +177,16 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     let findings = causes.into_iter().map(|((cluster, keys), found)| {
         let snapshots = found.iter().map(|(volume, snapshot, _)| format!("{} of {}", snapshot.id, described(volume)));
         let message = format!(
-            "The tag {} is missing or wrong on the latest snapshots: {}.",
+            "The tag {} is missing or wrong on these snapshots: {}.",
             sanitize(&keys.join(" and ")),
             short_list(snapshots, NAMED_MAX)
         );
         let finding =
             Finding::warning(Kind::SnapshotTagWrong, message, how_to_tag(context, &found)).with_cause(keys.join(" "));
-        let finding = with_effect(finding, context, found.iter().map(|(volume, ..)| *volume));
-        match (&found[..], &cluster) {
-            ([(volume, ..)], _) => finding.of_volume(volume),
+        let hidden = found.iter().filter(|(_, snapshot, _)| is_new_and_hidden(context, snapshot));
+        let finding = with_effect(finding, context, hidden.map(|(volume, ..)| *volume).dedup());
+        match (found.iter().map(|(volume, ..)| *volume).all_equal_value(), &cluster) {
+            (Ok(volume), _) => finding.of_volume(volume),
             (_, Some(cluster)) => finding.of_cluster(cluster),
             _ => finding,
         }
@@ -183,44 +194,67 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// A volume's latest snapshot from our schedules, and the right values of its missing or wrong tags, if it has any.
-fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Option<(&'a Snapshot, Tags)> {
-    let policy = context.account.adopted_policy()?;
+/// A volume's snapshots from our schedules that have missing or wrong tags, newest first, and the right values.
+fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a Snapshot, Tags)> {
+    let Some(policy) = context.account.adopted_policy() else {
+        return Vec::new();
+    };
     // First the volume's tags must be corrected, because DLM copies them.
     if is_member_unclear(volume) || has_changed_member(context, volume) {
-        return None;
+        return Vec::new();
     }
-    let is_ours =
-        |snapshot: &&&Snapshot| context.schedules.iter().any(|schedule| snapshot.schedule() == Some(schedule.name));
-    let latest = context
-        .taken_of(&volume.id)
-        .iter()
-        .filter(|snapshot| snapshot.started <= context.now)
-        .filter(is_ours)
-        .max_by_key(|one| one.started)?;
-    if policy.modified > latest.started {
-        return None;
+    let is_ours = |one: &Snapshot| context.schedules.iter().any(|schedule| one.schedule() == Some(schedule.name));
+    let ours = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_ours(one));
+    let mut corrections = Vec::new();
+    for (index, &snapshot) in ours.sorted_by_key(|one| one.started).rev().enumerate() {
+        let is_newest = index == 0;
+        let mut right = tags_to_copy(volume, snapshot);
+        if is_newest && policy.modified <= snapshot.started {
+            let added = context.settings.tags_to_add.iter();
+            right.extend(added.filter(|(key, value)| snapshot.tags.get(key) != Some(value)).cloned());
+        }
+        if !is_newest && is_found(snapshot) {
+            // It keeps its member, and a label such as "before the upgrade".
+            right.retain(|key, _| !key.starts_with(ETCD) && !snapshot.tags.contains_key(key));
+        }
+        if !right.is_empty() && (is_found(snapshot) || !may_have_discarded_data(context, volume, snapshot)) {
+            corrections.push((snapshot, right));
+        }
     }
-    let (volume_fits, snapshot_fits) = (fit_together(&volume.tags), fit_together(&latest.tags));
+    corrections
+}
+
+/// Those of kops's four tags in which a snapshot differs from its volume, if the volume's value is the right one.
+fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
     // kops's other tags aren't compared, because an upgrade adds them to the volume.
     let is_compared = |key: &str| [CLUSTER, NAME, ROLE_MASTER].contains(&key) || key.starts_with(ETCD);
     let member = |value| parse_members(value).map(|(member, _)| member);
-    let mut right: Tags = context.settings.tags_to_add.iter().cloned().collect();
+    let mut right = Tags::new();
     for (key, value) in volume.tags.iter().filter(|(key, _)| is_compared(key)) {
         // The volume may be the one that is wrong, and its mistake must not be copied to a good snapshot.
-        let trusts_volume = match latest.tags.get(key) {
+        let is_copied = match snapshot.tags.get(key) {
+            Some(own) if own == value => false,
             // The list of members may have changed since, and `--copy` needs the snapshot's own.
             Some(own) if key.starts_with(ETCD) && member(own) == member(value) => false,
-            Some(_) => volume_fits && !snapshot_fits,
-            None if key == NAME || key == ROLE_MASTER => volume_fits,
+            Some(_) => fit_together(&volume.tags) && !fit_together(&snapshot.tags),
+            None if key == NAME || key == ROLE_MASTER => fit_together(&volume.tags),
             None => true, // `is_member_unclear` has checked the cluster and the etcd tag.
         };
-        if trusts_volume {
+        if is_copied {
             right.insert(key.clone(), value.clone());
         }
     }
-    right.retain(|key, value| latest.tags.get(key) != Some(value));
-    (!right.is_empty()).then_some((latest, right))
+    right
+}
+
+/// Whether a restore finds a snapshot of another volume of the same member, from the same run or later.
+///
+/// This volume may have been out of use then. With its snapshot tagged, a plan could take the data that a restore by
+/// hand has discarded. Test: `test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded`.
+fn may_have_discarded_data(context: &Context, volume: &Volume, snapshot: &Snapshot) -> bool {
+    let of_member = owner(&volume.tags).and_then(|(name, key)| Some(context.clusters.get(&name)?.snapshots_of(&key)));
+    let mut of_others = of_member.into_iter().flatten().filter(|other| other.volume_id != volume.id);
+    of_others.any(|other| other.started + TAKEN_TOGETHER >= snapshot.started)
 }
 
 /// Whether the tags of a volume or snapshot show no mistake by themselves.
@@ -248,7 +282,7 @@ fn how_to_tag(context: &Context, found: &[(&Volume, &Snapshot, Tags)]) -> Advice
         schedule.copy_tags() != Some(true) || !wanted.iter().all(|tag| added.contains(tag))
     });
     let by_tags = found.iter().map(|(_, one, tags)| (tags, one.id.as_str())).into_group_map().into_iter().sorted();
-    let commands = by_tags.map(|(tags, ids)| create_tags(context.shell, ids, tags));
+    let commands = by_tags.map(|(tags, ids)| create_tags(context.shell, ids.iter().take(TAGGED_MAX), tags));
     if is_policy_wrong {
         return advice!("The DLM policy doesn't add these tags. Correct it first:")
             .command(context.shell.converge())
