@@ -34,7 +34,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     }
     let mut next_step = next_step(context, cluster);
     if let Some(question) = open_question(cluster) {
-        // The question's topic must come last, because the runbook for a lost member runs kops.
+        // This replaces the topic `one-lost-member`, because that runbook runs kops without asking the question.
         let topic = Advice::default().topic("volume_tag_wrong");
         next_step = question.then("Only if a volume is still missing then:").then(next_step).then(topic);
     }

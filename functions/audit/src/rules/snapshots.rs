@@ -194,7 +194,7 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// A volume's snapshots from our schedules that have missing or wrong tags, newest first, and the right values.
+/// A volume's snapshots from our schedules whose tags should be corrected, newest first, and the right values.
 fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a Snapshot, Tags)> {
     let Some(policy) = context.account.adopted_policy() else {
         return Vec::new();
@@ -207,17 +207,21 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
     let ours = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_ours(one));
     let mut corrections = Vec::new();
     for (index, &snapshot) in ours.sorted_by_key(|one| one.started).rev().enumerate() {
-        let is_newest = index == 0;
+        let (is_newest, is_found) = (index == 0, is_found(snapshot));
+        if !is_found && may_have_been_unused(context, volume, snapshot.started) {
+            continue;
+        }
         let mut right = tags_to_copy(volume, snapshot);
+        if is_found && !is_newest {
+            // Only add what is missing, so that it keeps its member, and a `Name` such as "before the upgrade".
+            right.retain(|key, _| !key.starts_with(ETCD) && !snapshot.tags.contains_key(key));
+        }
+        // The setting may have had other tags when an earlier snapshot was taken.
         if is_newest && policy.modified <= snapshot.started {
             let added = context.settings.tags_to_add.iter();
             right.extend(added.filter(|(key, value)| snapshot.tags.get(key) != Some(value)).cloned());
         }
-        if !is_newest && is_found(snapshot) {
-            // It keeps its member, and a label such as "before the upgrade".
-            right.retain(|key, _| !key.starts_with(ETCD) && !snapshot.tags.contains_key(key));
-        }
-        if !right.is_empty() && (is_found(snapshot) || !may_have_discarded_data(context, volume, snapshot)) {
+        if !right.is_empty() {
             corrections.push((snapshot, right));
         }
     }
@@ -247,14 +251,14 @@ fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
     right
 }
 
-/// Whether a restore finds a snapshot of another volume of the same member, from the same run or later.
+/// Whether a volume may have been out of use at a time, because its member had another one then or later.
 ///
-/// This volume may have been out of use then. With its snapshot tagged, a plan could take the data that a restore by
-/// hand has discarded. Test: `test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded`.
-fn may_have_discarded_data(context: &Context, volume: &Volume, snapshot: &Snapshot) -> bool {
+/// With its snapshot of that time tagged, a plan could take the data that a restore by hand has discarded.
+/// Test: `test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded`.
+fn may_have_been_unused(context: &Context, volume: &Volume, at: Timestamp) -> bool {
     let of_member = owner(&volume.tags).and_then(|(name, key)| Some(context.clusters.get(&name)?.snapshots_of(&key)));
     let mut of_others = of_member.into_iter().flatten().filter(|other| other.volume_id != volume.id);
-    of_others.any(|other| other.started + TAKEN_TOGETHER >= snapshot.started)
+    of_others.any(|other| other.started + TAKEN_TOGETHER >= at)
 }
 
 /// Whether the tags of a volume or snapshot show no mistake by themselves.
