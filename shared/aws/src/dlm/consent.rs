@@ -17,7 +17,7 @@ use super::{MANAGED_BY, Policy, our_schedule};
 /// It has 128 bits, so that somebody who can edit the DLM policy can't find two plans with the same id.
 pub fn plan_id(plan: &str) -> String {
     let hash = digest(&SHA256, plan.as_bytes());
-    hash.as_ref()[..16].iter().fold("c-".to_owned(), |id, byte| format!("{id}{byte:02x}"))
+    format!("c-{}", hex::encode(&hash.as_ref()[..16]))
 }
 
 /// Whether the settings change how often a schedule runs, and the effect on its retention can't be worked out.
