@@ -2,6 +2,9 @@
 //!
 //! A database is a file of pages. Each bucket is a tree of pages with keys in ascending order.
 //!
+//! No crate can do this for us. bbolt-rs comes closest, but it doesn't support `NoFreelistSync`, which etcd sets. It
+//! also maps the file into memory and reads it with unsafe code, and our files may be damaged or crafted.
+//!
 //! Source: bbolt 1.3 and 1.4, `page.go`, `meta.go`, `bucket.go`, `db.go`, `tx_check.go`.
 
 mod page;
@@ -23,6 +26,8 @@ use crate::read_ahead::ReadAhead;
 pub const FILE_BYTES_MAX: u64 = 16 << 30;
 /// etcd has about ten buckets.
 const BUCKETS_MAX: usize = 100;
+/// bbolt's `MaxKeySize`. The names of etcd's buckets have under 20 bytes.
+const NAME_BYTES_MAX: usize = 32 << 10;
 /// The largest page, including the pages that continue it. By default, a request to etcd has at most 1.5 MiB.
 const PAGE_WITH_OVERFLOW_BYTES_MAX: u64 = 64 << 20;
 
@@ -91,6 +96,7 @@ impl Database {
             // The only page of a small bucket is much smaller than others.
             let is_possible = element.is_bucket
                 && buckets.len() < BUCKETS_MAX
+                && element.key.len() <= NAME_BYTES_MAX
                 && (BUCKET_HEADER_BYTES..PAGE_BYTES_MAX as usize).contains(&element.value.len());
             if !is_possible {
                 return Err(ReadError::damaged("The database has impossible buckets."));

@@ -24,6 +24,8 @@ const KEYS_BYTES_MAX: usize = 512 << 20;
 const BYTES_PER_KEY: usize = 110;
 /// etcd recommends at most 7 members.
 const MEMBERS_MAX: usize = 15;
+/// etcd stores a member's name and URLs in some 200 bytes of JSON. Decoded JSON can take 100 times its size.
+const MEMBER_BYTES_MAX: usize = 64 << 10;
 
 /// A database file of etcd, open for reading.
 #[derive(Debug)]
@@ -59,9 +61,12 @@ impl Summary {
                     self.etcd_version = Some(format!("{}.{}", major as char, minor as char));
                 }
             }
-            ("members", _) if self.member_ids.len() < MEMBERS_MAX => {
-                if let Ok(id) = u64::from_str_radix(&String::from_utf8_lossy(key), 16) {
+            ("members", _) if self.member_ids.len().max(self.members.len()) < MEMBERS_MAX => {
+                if let Ok(id) = u64::from_str_radix(str::from_utf8(key).unwrap_or_default(), 16) {
                     self.member_ids.push(id);
+                }
+                if value.len() > MEMBER_BYTES_MAX {
+                    return;
                 }
                 let member: Value = serde_json::from_slice(value).unwrap_or_default();
                 // It has no name until it has started once.

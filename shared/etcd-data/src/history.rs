@@ -66,7 +66,8 @@ impl History {
     ///
     /// # Errors
     ///
-    /// [`ReadError::Unsupported`] if the log doesn't lead from one to the other. Both may be good backups all the same.
+    /// [`ReadError::Unsupported`] if the log doesn't lead from one to the other, or is over a limit. Both may be good
+    /// backups all the same.
     pub fn read(base: &Database, later: &Database, volume: &dyn ReadVolume, scratch: File) -> Result<Self, ReadError> {
         let (first, last) = (base.summary()?, later.summary()?);
         // After a restore, the members have new ids, and the indexes of the log begin anew.

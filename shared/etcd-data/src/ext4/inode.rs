@@ -102,7 +102,7 @@ impl Ext4<'_> {
         let mut bytes = [0; 64];
         let used = superblock.descriptor_bytes.min(bytes.len());
         let nth = group % per_block * superblock.descriptor_bytes as u64;
-        let offset = block * superblock.block_bytes + nth;
+        let offset = block.saturating_mul(superblock.block_bytes).saturating_add(nth);
         self.volume.read(offset, &mut bytes[..used])?;
         Ok(Group {
             inode_table: u64::from(le32(&bytes, 0x28)) << 32 | u64::from(le32(&bytes, 0x8)),

@@ -54,7 +54,7 @@ impl<'a> Volume<'a> {
                 Some(newer) => part.copy_from_slice(&newer[within..within + length]),
                 None => self.read_source(offset, part)?,
             }
-            offset += length as u64;
+            offset = offset.saturating_add(length as u64);
             rest = after;
         }
         Ok(())

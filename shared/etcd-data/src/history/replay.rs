@@ -6,7 +6,7 @@
 //!
 //! Source: etcd, `server/etcdserver/apply`, `server/etcdserver/txn`, `server/lease/lessor.go`.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -18,6 +18,7 @@ use prost::bytes::Bytes;
 
 use super::requests::{
     ACTIVATE, Compare, DEACTIVATE, Delete, InternalRaftRequest, Operator, Put, Request, Target, Transaction,
+    has_too_many_parts,
 };
 use super::{History, Version};
 use crate::ReadError;
@@ -27,6 +28,11 @@ use crate::read_ahead::ReadAhead;
 
 /// Each takes some 150 bytes of memory.
 const VERSIONS_MAX: usize = 5_000_000;
+/// A member can have two alarms, and etcd recommends at most 7 members. Each request looks at all alarms.
+const ALARMS_MAX: usize = 100;
+/// How many keys all conditions together may visit, beyond the first of each. Those of Kubernetes have no range, and
+/// read no value (k8s.io/apiserver, `pkg/storage/etcd3`).
+const VISITS_MAX: usize = 10_000_000;
 
 type Key = Arc<[u8]>;
 
@@ -42,6 +48,8 @@ pub(super) struct Replay {
     leases: HashMap<i64, BTreeSet<Key>>,
     /// The member and the type of each alarm.
     alarms: HashSet<(u64, i32)>,
+    /// See [`VISITS_MAX`].
+    visits: Cell<usize>,
 }
 
 enum Write<'a> {
@@ -66,6 +74,7 @@ impl Replay {
             live: BTreeMap::new(),
             leases: HashMap::new(),
             alarms: HashSet::new(),
+            visits: Cell::new(0),
         };
         base.0.for_each("lease", &mut |element| {
             let Lease { id, ttl } = Lease::decode(element.value)?;
@@ -74,8 +83,7 @@ impl Replay {
         })?;
         base.0.for_each("alarm", &mut |element| {
             let AlarmMember { member_id, alarm } = AlarmMember::decode(element.key)?;
-            replay.alarms.insert((member_id, alarm));
-            Ok(())
+            replay.raise_alarm(member_id, alarm)
         })?;
         let mut order = 0_u64..;
         let live = base.newest(|entry| {
@@ -94,7 +102,11 @@ impl Replay {
     /// Applies a request. All of its changes get the same revision.
     pub(super) fn apply(&mut self, request: Bytes) -> Result<(), ReadError> {
         // etcd takes what it can't decode for a request of its API version 2.
-        let decoded = InternalRaftRequest::decode(request).unwrap_or_default();
+        let decoded = match has_too_many_parts(&request) {
+            Ok(true) => return Err(ReadError::unsupported("Its log has a transaction with too many operations.")),
+            Ok(false) => InternalRaftRequest::decode(request).unwrap_or_default(),
+            Err(_) => return Ok(()),
+        };
         let before = self.history.versions.len();
         if let Some(request) = decoded.header.and(decoded.request) {
             self.dispatch(request)?;
@@ -114,9 +126,7 @@ impl Replay {
         let is_refused = has_alarm(CORRUPT) || has_alarm(NO_SPACE) && request.needs_space();
         match request {
             Request::Alarm(alarm) => match alarm.action {
-                ACTIVATE => {
-                    self.alarms.insert((alarm.member_id, alarm.alarm));
-                }
+                ACTIVATE => self.raise_alarm(alarm.member_id, alarm.alarm)?,
                 DEACTIVATE => {
                     self.alarms.remove(&(alarm.member_id, alarm.alarm));
                 }
@@ -131,6 +141,19 @@ impl Replay {
                 let keys = self.leases.remove(&revoke.id);
                 self.delete(keys.unwrap_or_default())?;
             }
+        }
+        Ok(())
+    }
+
+    fn raise_alarm(&mut self, member_id: u64, alarm: i32) -> Result<(), ReadError> {
+        self.alarms.insert((member_id, alarm));
+        if self.alarms.len() > ALARMS_MAX { Err(ReadError::unsupported("There are too many alarms.")) } else { Ok(()) }
+    }
+
+    fn count_visits(&self, keys: usize) -> Result<(), ReadError> {
+        self.visits.set(self.visits.get() + keys);
+        if self.visits.get() > VISITS_MAX {
+            return Err(ReadError::unsupported("The conditions in its log compare too many keys and values."));
         }
         Ok(())
     }
@@ -159,6 +182,7 @@ impl Replay {
         if versions.is_empty() {
             versions.push(&missing);
         }
+        self.count_visits(versions.len() - 1)?;
         for version in versions {
             let order = match condition.target() {
                 Target::Version => version.number.cast_signed().cmp(&condition.version),
@@ -166,6 +190,8 @@ impl Replay {
                 Target::ModRevision => version.revision.cast_signed().cmp(&condition.mod_revision),
                 Target::Value if version.is_deletion() => return Ok(false),
                 Target::Value => {
+                    // A value is read from a file, which takes about as long as this many visits.
+                    self.count_visits(10 + version.value.bytes / 100)?;
                     self.log_values.borrow_mut().flush()?;
                     self.history.value(version)?.cmp(&condition.value)
                 }
@@ -294,6 +320,8 @@ impl Replay {
             is_same[index as usize] = !entry.is_deletion
                 && (ours.revision, ours.created, ours.number, ours.lease)
                     == (entry.position.revision, entry.created, entry.number, entry.lease)
+                // Otherwise many small entries could each have a large value read.
+                && ours.value.bytes == entry.value.len()
                 && self.history.value(ours)? == entry.value;
             Ok(None)
         })?;

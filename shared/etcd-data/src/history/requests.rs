@@ -4,6 +4,40 @@
 
 use prost::{Message, Oneof};
 
+use crate::protobuf::{Fields, Malformed};
+
+/// 1,024 times the default of etcd's `--max-txn-ops`. An operation of 2 bytes takes some 180 when it is decoded.
+const PARTS_MAX: usize = 128 << 10;
+
+/// Whether an encoded [`InternalRaftRequest`] has too many transactions, conditions and operations to be decoded.
+pub(super) fn has_too_many_parts(request: &[u8]) -> Result<bool, Malformed> {
+    enum Part {
+        Request,
+        Transaction,
+        Condition,
+        Operation,
+    }
+    let mut parts = 0;
+    let mut unread = vec![(Part::Request, request)];
+    while let Some((outer, message)) = unread.pop() {
+        for field in Fields(message) {
+            let (tag, value) = field?;
+            let inner = match (&outer, tag) {
+                (Part::Request, 6) | (Part::Operation, 4) => Part::Transaction,
+                (Part::Transaction, 1) => Part::Condition,
+                (Part::Transaction, 2 | 3) => Part::Operation,
+                _ => continue,
+            };
+            unread.push((inner, value.bytes()?));
+            parts += 1;
+            if parts > PARTS_MAX {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 #[derive(Message)]
 pub(super) struct InternalRaftRequest {
     /// Only requests of etcd's API version 3 have a header.

@@ -145,6 +145,24 @@ fn a_database_at_the_largest_quota_is_read() {
     assert!(matches!(error, Err(ReadError::Unsupported(_))), "{error:?}");
 }
 
+#[test]
+fn members_and_the_names_of_buckets_are_limited() {
+    let names = |bucket: &'static str, keys: &[String], value: &str| {
+        let file = file_with(&[]);
+        let mut writer = Writer::new(&file).unwrap();
+        let mut members = Bucket::new();
+        keys.iter().for_each(|key| writer.add(&mut members, key.as_bytes(), value).unwrap());
+        writer.end(bucket, members).unwrap();
+        writer.finish().unwrap();
+        Database::open(file)?.summary().map(|summary| summary.members.len())
+    };
+    let member = |objects| format!(r#"{{"name":"etcd-a","more":[{}0]}}"#, r#"{"":0},"#.repeat(objects));
+    assert_eq!(names("members", &["a".to_owned()], &member(1_000)), Ok(1));
+    assert_eq!(names("members", &["a".to_owned()], &member(600_000)), Ok(0));
+    assert_eq!(names("members", &Vec::from_iter((100..999).map(|nth| format!("no id {nth}"))), &member(0)), Ok(15));
+    assert!(matches!(names("x".repeat(1 << 20).leak(), &[], ""), Err(ReadError::Damaged(_))));
+}
+
 /// Short keys in ascending order take the most memory for their size. The function `restore` has 1,769 MiB.
 #[test]
 fn millions_of_keys_take_limited_memory() {

@@ -162,3 +162,14 @@ fn scattered_descriptors_and_short_inodes_are_read() {
         }
     }
 }
+
+#[test]
+fn a_scattered_descriptor_beyond_any_offset_is_damage() {
+    let mut volume = Volume { size_bytes: 1 << 20, ..Volume::default() };
+    // The inodes, the blocks and the inodes of a group, the magic number, the size of an inode, and `meta_bg`.
+    for (at, value) in [(0x0, u32::MAX), (0x20, u32::MAX), (0x28, 1), (0x38, 0xef53), (0x58, 256), (0x60, 0x10)] {
+        volume.write(1024 + at, &value.to_le_bytes());
+    }
+    let error = Ext4::open(&volume).unwrap().inode(u32::MAX);
+    assert!(matches!(error, Err(ReadError::Damaged(_))), "{error:?}");
+}

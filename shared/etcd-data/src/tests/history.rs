@@ -2,6 +2,7 @@
 //!
 //! `expected.json` has what etcd itself has said.
 
+mod crafted;
 mod real_etcd;
 
 use std::collections::BTreeMap;
