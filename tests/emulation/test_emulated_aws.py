@@ -199,10 +199,11 @@ def test_a_cluster_grows(aws):
     assert [*cluster.attached()] == [f"{name}/{member}" for name in ("cilium", "main") for member in "abc"]
 
 
-def test_a_protected_control_plane_node_survives_and_the_others_do_not(aws):
+@pytest.mark.parametrize("protection", ["DisableApiTermination", "DisableApiStop"])
+def test_a_protected_control_plane_node_survives_and_the_others_do_not(aws, protection):
     aws.take_usual_time()
     first, *others = aws.cluster().control_plane_nodes
-    aws.boto("ec2").modify_instance_attribute(InstanceId=first, DisableApiTermination={"Value": True})
+    aws.boto("ec2").modify_instance_attribute(InstanceId=first, **{protection: {"Value": True}})
     assert error_of(aws.boto("ec2").terminate_instances, InstanceIds=[first, *others]) == "OperationNotPermitted"
     aws.advance(minutes=1)
     instances = {instance.id: instance.state for instance in aws.instances()}

@@ -200,21 +200,20 @@ pub async fn missing_image(aws: &Aws, group: &ControlPlaneGroup) -> Result<Optio
 }
 
 /// The control-plane nodes that are protected against termination.
+///
+/// Stop protection also forbids termination (cloud-custodian issue 7597).
 pub async fn protected(
     aws: &Aws,
     nodes: &BTreeMap<InstanceId, ControlPlaneNode>,
 ) -> Result<BTreeSet<InstanceId>, AwsError> {
     let mut protected = BTreeSet::new();
     for (id, _) in nodes.iter().filter(|(_, node)| !node.is_terminating) {
-        let answer = aws
-            .ec2()
-            .describe_instance_attribute()
-            .instance_id(id.as_str())
-            .attribute(InstanceAttributeName::DisableApiTermination)
-            .send()
-            .await
-            .map_err(aws_error("ec2:DescribeInstanceAttribute"))?;
-        if answer.disable_api_termination.is_some_and(|protection| protection.value == Some(true)) {
+        let ask = |name| aws.ec2().describe_instance_attribute().instance_id(id.as_str()).attribute(name).send();
+        let termination = ask(InstanceAttributeName::DisableApiTermination).await;
+        let termination = termination.map_err(aws_error("ec2:DescribeInstanceAttribute"))?.disable_api_termination;
+        // This question wasn't tried in a real account, so its failure must not prevent a restore.
+        let stop = ask(InstanceAttributeName::DisableApiStop).await.ok().and_then(|answer| answer.disable_api_stop);
+        if [termination, stop].iter().flatten().any(|protection| protection.value == Some(true)) {
             protected.insert(id.clone());
         }
     }

@@ -483,10 +483,11 @@ def _check_resources(aws: "EmulatedAws", ids: list[str]) -> None:
 def terminate_instances(aws: "EmulatedAws", call: Call) -> Item:
     """Terminates instances.
 
-    If one is protected, the call fails, but EC2 still terminates the instances in other zones.
+    If one is protected, the call fails, but EC2 still terminates the instances in other zones. Stop protection
+    counts too (cloud-custodian issue 7597).
     """
     instances = [aws.ec2.get_instance(id) for id in call.parameters["InstanceIds"]]
-    protected = [instance for instance in instances if instance.disable_api_termination]
+    protected = [instance for instance in instances if instance.disable_api_termination or instance.disable_api_stop]
     zones = {instance.availability_zone for instance in protected}
     changes = []
     for instance in instances:
@@ -496,7 +497,8 @@ def terminate_instances(aws: "EmulatedAws", call: Call) -> Item:
         now = {"Code": instance.state_code, "Name": instance.state}
         changes.append({"InstanceId": instance.id, "CurrentState": now, "PreviousState": before})
     if protected:
-        message = f"The instance '{protected[0].id}' may not be terminated. Modify its 'disableApiTermination' instance attribute and try again."
+        attribute = "disableApiTermination" if protected[0].disable_api_termination else "disableApiStop"
+        message = f"The instance '{protected[0].id}' may not be terminated. Modify its '{attribute}' instance attribute and try again."
         raise AwsError("OperationNotPermitted", message)
     return {"TerminatingInstances": changes}
 

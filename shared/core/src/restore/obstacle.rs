@@ -73,12 +73,13 @@ impl Obstacle {
                  and try again."
                 .into(),
             Self::Protected(id) => {
-                advice!("The control-plane node {id} is protected against termination. Remove the protection:").command(
-                    shell
-                        .aws("ec2 modify-instance-attribute")
-                        .option("--instance-id", id)
-                        .words("--no-disable-api-termination"),
+                let modify = |flag| shell.aws("ec2 modify-instance-attribute").option("--instance-id", id).words(flag);
+                // EC2 only changes one attribute in a call.
+                advice!(
+                    "The control-plane node {id} is protected against termination. Remove its termination protection \
+                     and its stop protection:"
                 )
+                .command(modify("--no-disable-api-termination").and(modify("--no-disable-api-stop")))
             }
             Self::WithoutGroup(id) => advice!(
                 "The control-plane node {id} isn't in an autoscaling group, so nothing would replace it. If the \
