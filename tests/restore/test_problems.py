@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from harness.aws import SCHEDULED_EVENT
 from harness.invariants import assert_runs_on, event_to_apply, invoke_offered, run_commands, volumes_of
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import (
@@ -418,6 +419,41 @@ def test_all_protected_control_plane_nodes_are_named_and_a_warm_pool_is_no_obsta
     assert plan(aws, cluster)["stage"] == "planned"
 
 
+def protect_against_stop(aws, cluster):
+    aws.boto("ec2").modify_instance_attribute(InstanceId=cluster.control_plane_nodes[0], DisableApiStop={"Value": True})
+
+
+def test_a_plan_goes_on_if_stop_protection_cannot_be_looked_up(aws):
+    cluster = small_cluster(aws)
+    fault = aws.fail("ec2", "DescribeInstanceAttribute", nth=2, code="InvalidParameterValue", status=400)
+    assert plan(aws, cluster)["warnings"] == [] and fault.seen == 2
+
+
+def test_the_audit_offers_a_plan_instead_of_the_stored_command_for_a_duplicate(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    aws.invoke("converge", {})
+    volume = cluster.volumes["main/a"]
+    mistype_tag(aws, cluster)
+    run_commands(aws, refusal(plan, aws, cluster).message)
+    aws.invoke("audit", {})
+    alert = aws.messages[-1]["message"]
+    assert f"didn't know: {volume}." in alert and "aws ec2" not in alert
+    assert invoke_offered(aws, alert)["stage"] == "planned"
+    assert not aws.invoke("audit", {})["findings"]
+
+
+def test_only_a_restore_that_can_be_resumed_has_the_command_for_a_duplicate(aws, restore_rules):
+    cluster = small_cluster(aws)
+    restore_rules.changed_by_others.add(aws.cluster(NEIGHBOUR, control_plane_nodes=1).volumes["main/a"])
+    when_first(aws, "StartSnapshot", lambda: claim_neighbours_volume(aws, cluster))
+    assert "aws ec2 delete-tags" in problem_of(aws, event_to_apply(plan(aws, cluster)))
+    aws.advance(hours=3)
+    idle = status_of(aws, cluster)["text"]
+    aws.invoke("restore", SCHEDULED_EVENT)
+    for text in (idle, status_of(aws, cluster)["text"], aws.messages[-1]["message"]):
+        assert "the restore didn't know: vol-" in text and "delete-tags" not in text
+
+
 def assert_kops_has_nothing_to_do(aws, cluster):
     before = {id: dict(aws.ec2.tags[id]) for id in aws.ec2.volumes}
     cluster.update_by_kops()
@@ -432,6 +468,7 @@ def assert_kops_has_nothing_to_do(aws, cluster):
         (claim_neighbours_volume, "MemberDuplicated"),
         (damage_record, "RecordUnreadable"),
         (protect_node, "ControlPlaneNotReplaceable"),
+        (protect_against_stop, "ControlPlaneNotReplaceable"),
         (suspend_group, "ControlPlaneNotReplaceable"),
         (attach_elsewhere, "ControlPlaneNotReplaceable"),
         (delete_on_termination, "VolumeWouldBeDeleted"),

@@ -84,9 +84,15 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
         let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
         return data_loss(context, cluster, message, keep.unwrap_or_default());
     }
-    let message = found.and("can't be restored:").then(check.failure_text(context.shell));
     let problem = check.outcome.as_ref().err();
-    let finding = Finding::critical(Kind::NotRestorable, message, check_again(context, cluster));
+    let (why, next_step) = match problem {
+        Some(problem @ Problem::Duplicates(_)) => (
+            Some(problem.stored_text(&check.event, context.shell)),
+            advice!("To make that plan:").command(context.shell.plan(&cluster.name)),
+        ),
+        _ => (check.failure_text(context.shell), check_again(context, cluster)),
+    };
+    let finding = Finding::critical(Kind::NotRestorable, found.and("can't be restored:").then(why), next_step);
     match problem.and_then(Problem::aws_error) {
         Some(error) => finding.with_shared_cause(format!("{} {:?}", error.operation, error.code)),
         None => finding.with_cause(problem.map_or("KMS key".to_owned(), |problem| format!("{:?}", problem.kind()))),

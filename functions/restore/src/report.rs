@@ -113,6 +113,9 @@ impl Report<'_> {
             cluster_state_text: state.map(|state| summary::cluster_after(restore, state, self.now)),
             ..self.status(&restore.plan, state, problem, &warnings)
         };
+        if let Some(problem) = problem.filter(|_| !restore.is_unfinished()) {
+            status.problem = Some(problem.stored_text(&restore.plan.event, self.shell).topic(problem.topic()));
+        }
         // Whoever has only sent the cluster's name has seen no plan.
         if self.action == Action::Restore && restore.stage == Stage::Done {
             let replaced = restore.plan.warnings.iter().filter_map(Warning::unfinished_restore);

@@ -163,6 +163,20 @@ impl Problem {
         }
     }
 
+    /// Like [`Self::text`], for a problem that somebody may have solved since it was stored.
+    ///
+    /// The command for a duplicate would then untag a healthy volume, and terminate its node.
+    pub fn stored_text(&self, event: &Event, shell: &Shell) -> Advice {
+        let Self::Duplicates(duplicates) = self else {
+            return self.text(event, shell);
+        };
+        advice!(
+            "Control-plane nodes would have found volumes that the restore didn't know: {}. A new plan shows whether \
+             that is still so, and what to do.",
+            list(duplicates.items.iter().map(|(Duplicate::Second { id, .. } | Duplicate::Mistagged(id, _))| id))
+        )
+    }
+
     /// What is wrong, and the next step. `event` has the options of the plan.
     ///
     /// A command that this offers never begins a restore.
