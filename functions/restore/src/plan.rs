@@ -104,6 +104,9 @@ async fn attempt(
     began_at: Timestamp,
 ) -> Result<(Plan, Option<OpenBackup>), Problem> {
     let Context { aws, settings, .. } = context;
+    let awaited_until = began_at + STATE_STORE_AWAITED;
+    // This is decided now, because reading a backup may take longer than the whole wait.
+    let awaits_download = Timestamp::now() < awaited_until;
     // No restore can begin beside an unfinished one whose record can't be read.
     let restores = context.records.restores(&event.cluster).await?;
     let mut catalog = Catalog::new(aws, settings, &event.cluster).await?;
@@ -111,7 +114,7 @@ async fn attempt(
         return Err(error.into());
     }
     if let Some(error) = catalog.state_store.outage()
-        && Timestamp::now() < began_at + STATE_STORE_AWAITED
+        && Timestamp::now() < awaited_until
     {
         return Err(error.clone().into());
     }
@@ -122,10 +125,15 @@ async fn attempt(
     }
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
-    let (source, mut warnings, backup) = match purpose {
-        Purpose::Restore | Purpose::Drill => read_source(context, &mut catalog, event).await?,
-        Purpose::Recheck => (known_source(aws, &mut catalog).await?, Vec::new(), None),
+    let read = match purpose {
+        Purpose::Restore | Purpose::Drill => read_source(context, &mut catalog, event).await,
+        Purpose::Recheck => known_source(aws, &mut catalog).await.map(|source| (source, Vec::new(), None)),
     };
+    // After a failed download, `read` may have an older backup, or a false `NoBackup`.
+    if awaits_download && let Some(error) = catalog.state_store.outage() {
+        return Err(error.clone().into());
+    }
+    let (source, mut warnings, backup) = read?;
     if let (Some(last), Some(opened)) = (restores.done().next_back(), &backup)
         && event.wants_newest()
         && last.has_discarded(&opened.backup)

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source, Verification};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
@@ -21,6 +21,9 @@ use crate::obstacles::check_duplicates;
 const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 /// For this time after a restore, a new plan mentions it. The command's error `AlreadyRestored` names this time.
 const RESTORE_MENTIONED_FOR: SignedDuration = SignedDuration::from_hours(24);
+/// An unreadable backup may be this much newer than the chosen one, which is the time between two backups of kops.
+/// Otherwise one member's unreadable snapshot of the same run would hold up a restore.
+const UNREAD_LEAD_MAX: SignedDuration = SignedDuration::from_mins(15);
 
 /// Makes the plan for a situation.
 ///
@@ -118,7 +121,7 @@ fn is_other_cluster(situation: &Situation, data: Option<&DataToWrite>) -> bool {
         || newest.zip(data).is_some_and(|(newest, data)| newest.is_other_cluster(&data.metadata))
 }
 
-/// What may have newer data than the backup: a volume, or a snapshot that could not be read when the plan began.
+/// What may have newer data than the backup: a volume, or a backup that could not be read when the plan began.
 fn surviving_data(
     situation: &Situation,
     state: &ClusterState,
@@ -130,12 +133,24 @@ fn surviving_data(
         let with_data = of_main.find(|volume| !volume.is_staged());
         return Some(with_data.map_or(SurvivingData::OtherVolume, |volume| SurvivingData::Volume(volume.id.clone())));
     }
+    if situation.event.wants_newest() && !situation.event.copy && may_miss_newer_backup(situation, backup) {
+        return Some(SurvivingData::UnreadBackups);
+    }
     let mut of_main =
         situation.cluster().snapshots.into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
     let unread = of_main.find(|snapshot| {
         snapshot.started >= backup.at && (snapshot.state == Pending || snapshot.started >= began_at)
     })?;
     Some(SurvivingData::PendingSnapshot(unread.id.clone()))
+}
+
+/// Whether the state store couldn't be listed, or a backup that is clearly newer than the chosen one couldn't be read.
+fn may_miss_newer_backup(situation: &Situation, chosen: &Backup) -> bool {
+    let (store, backups) = (&situation.inventory.state_store, &situation.backups);
+    // A failed download is a failure too, but then the cluster's files were found.
+    let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
+    let mut newer = backups.all.iter().filter(|other| other.at > chosen.at + UNREAD_LEAD_MAX);
+    is_unlisted || newer.any(|other| matches!(backups.known.get(&other.id), Some(Verification::Unreadable(_))))
 }
 
 /// Whether kops has written all private keys, and has created blank volumes, since a backup.

@@ -38,6 +38,11 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
                 .command(shell.etcd_backup("backup", plan.cluster())),
         );
     }
+    if plan.surviving_data == Some(SurvivingData::UnreadBackups) {
+        steps.push(
+            "Newer backups may exist. To lose less, first solve the warning's cause, and then plan again.".into(),
+        );
+    }
     steps.push("Pause kops and Terraform until the restore has ended.".into());
     let apply = Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell);
     steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", apply, shell));

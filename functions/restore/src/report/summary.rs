@@ -38,6 +38,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&Surviv
             SurvivingData::PendingSnapshot(id) => {
                 format!("the newer snapshot {id} wasn't completed when the plan began")
             }
+            SurvivingData::UnreadBackups => "not all backups could be read".to_owned(),
         };
         headline += &format!("\nThe restore has not begun, because {why}.");
     }

@@ -43,7 +43,7 @@ pub struct Plan {
     pub has_unfilled_member: bool,
     /// Whether the data is known to be of another Kubernetes cluster than an earlier or a later backup.
     pub is_other_cluster: bool,
-    /// Why the cluster doesn't count as lost. `None` if it is lost, so that a restore may begin without a question.
+    /// What may have newer data than the backup. With `None`, a restore may begin without a question.
     pub surviving_data: Option<SurvivingData>,
     /// What people should know before they agree.
     pub warnings: Vec<Warning>,
@@ -71,6 +71,8 @@ pub enum SurvivingData {
     OtherVolume,
     /// A snapshot that is no older than the backup, and couldn't be read: it is pending, or began after the plan did.
     PendingSnapshot(SnapshotId),
+    /// Backups that couldn't be listed, or a newer one that couldn't be read. A warning of the plan says why.
+    UnreadBackups,
 }
 
 /// The replacement of a member's volume by another one.

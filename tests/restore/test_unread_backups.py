@@ -1,0 +1,115 @@
+"""Tests that the event with only a cluster's name takes no older backup because a newer one can't be read."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from harness.cases import cases
+from harness.restore_helpers import apply, changes, deny, plan
+
+STORE = "s3://my-kops-state"
+
+
+@pytest.fixture
+def cluster(aws):
+    return aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+
+
+def lose_after_backup_of_kops(aws, cluster, minutes):
+    """Returns the id of that backup."""
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.advance(minutes=minutes)
+    newest = cluster.back_up_by_kops(STORE)
+    cluster.lose_volumes("main/a")
+    return newest
+
+
+def fail_downloads(aws, seconds=10**6):
+    until = aws.now + timedelta(seconds=seconds)
+
+    def fail(call):
+        if call.operation == "GetObject" and "etcd.backup.gz" in str(call.parameters) and aws.now < until:
+            aws.fail("s3", "GetObject", code="ServiceUnavailable", status=503)
+
+    aws.before_each_call.append(fail)
+
+
+def fail_listings(aws):
+    aws.fail("s3", "ListObjectsV2", count=10**6, code="AccessDenied", status=403)
+
+
+def restored(aws, cluster, how="event", **fields):
+    """The id of the backup that is restored without a question."""
+    if how == "--yes":
+        answer = json.loads(aws.command("restore", cluster.name, "--yes", "-o", "json").stdout)
+    else:
+        answer = aws.restore({"cluster": cluster.name, **fields})
+    assert answer["stage"] == "done", answer["text"]
+    return answer["backup"]["id"]
+
+
+def only_planned(aws, cluster):
+    answer = aws.invoke("restore", {"cluster": cluster.name})
+    assert answer["stage"] == "planned" and answer["warnings"] and not changes(aws)
+    assert "The restore has not begun, because not all backups could be read." in answer["text"]
+    assert answer["next_steps"][0].startswith("Newer backups may exist.")
+    return answer
+
+
+@pytest.mark.parametrize(
+    ("how", "seconds", "has_snapshot"),
+    cases([("event", 40, True)], [("event", 8, False), ("--yes", 8, True), ("--yes", 40, False)]),
+)
+def test_a_plan_waits_for_the_download(aws, cluster, how, seconds, has_snapshot):
+    if has_snapshot:
+        cluster.back_up()
+    newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
+    fail_downloads(aws, seconds)
+    assert restored(aws, cluster, how) == newest
+
+
+@pytest.mark.parametrize(("fail", "minutes"), [(fail_listings, 1), (fail_downloads, 16)])
+def test_the_event_only_plans_if_newer_backups_of_kops_stay_unread(aws, cluster, fail, minutes):
+    snapshot = cluster.back_up()["main/a"]
+    lose_after_backup_of_kops(aws, cluster, minutes)
+    fail(aws)
+    done = apply(aws, only_planned(aws, cluster))
+    assert (done["stage"], done["backup"]["id"]) == ("done", snapshot)
+
+
+def test_the_event_only_plans_while_the_newest_snapshot_is_denied(aws, cluster):
+    older = cluster.back_up()["main/a"]
+    aws.advance(days=3)
+    newest = cluster.back_up()["main/a"]
+    cluster.lose_volumes("main/a")
+    deny(aws, "ebs:*", f"*/{newest}")
+    assert only_planned(aws, cluster)["backup"]["id"] == older
+    # Neither an unreadable older one nor the lack of a state store matters.
+    deny(aws, "ebs:*", f"*/{older}")
+    assert restored(aws, cluster) == newest
+
+
+@pytest.mark.exhaustive
+def test_the_event_restores_if_the_unread_backup_is_hardly_newer(aws, cluster):
+    snapshot = cluster.back_up()["main/a"]
+    lose_after_backup_of_kops(aws, cluster, minutes=14)
+    fail_downloads(aws)
+    assert restored(aws, cluster) == snapshot
+
+
+@pytest.mark.exhaustive
+def test_the_event_restores_if_the_newer_backup_is_damaged(aws, cluster):
+    newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
+    aws.boto("s3").put_object(**cluster.file_in(STORE, f"backups/etcd/main/{newest}/etcd.backup.gz"), Body=b"junk")
+    assert restored(aws, cluster) != newest
+
+
+@pytest.mark.exhaustive
+def test_yes_and_events_with_a_choice_go_on(aws, cluster):
+    snapshot = cluster.back_up()["main/a"]
+    lose_after_backup_of_kops(aws, cluster, minutes=45)
+    fail_listings(aws)
+    for choice in ({"backup": snapshot}, {"at": f"{aws.now:%FT%TZ}"}, {"copy": True}):
+        assert "Newer backups may exist" not in plan(aws, cluster, **choice)["text"]
+    assert restored(aws, cluster, "--yes") == snapshot
