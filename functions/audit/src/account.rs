@@ -292,15 +292,22 @@ impl Account {
         self.volumes.iter().filter(|volume| has_etcd_tag(&volume.tags))
     }
 
-    /// A schedule as it is in the DLM policy. If it keeps snapshots by age, its count is 0.
+    /// A schedule of the settings as it is in the DLM policy.
+    ///
+    /// If it keeps snapshots by age, its count is that of the runs that can't have expired. The settings limit that
+    /// count, or one missed run under an age of a year would warn for a year.
     pub fn actual(&self, schedule: &SnapshotSchedule) -> Option<SnapshotSchedule> {
-        let found = dlm::our_schedule(self.policy()?.details.schedules(), schedule.name)?;
+        let policy = self.policy()?;
+        let found = dlm::our_schedule(policy.details.schedules(), schedule.name)?;
         let rule = found.create_rule()?;
+        let interval_hours = rule.interval().filter(|hours| INTERVALS_HOURS.contains(hours))?;
+        let unexpired = policy.retention(schedule.name).unwrap_or_default().as_hours() / i64::from(interval_hours) - 1;
+        let count_by_age = unexpired.clamp(0, schedule.retain_count.into()) as i32;
         Some(SnapshotSchedule {
             name: schedule.name,
-            interval_hours: rule.interval().filter(|hours| INTERVALS_HOURS.contains(hours))?,
+            interval_hours,
             start_time: read_time(rule.times().first()?)?,
-            retain_count: found.retain_rule()?.count().unwrap_or(0),
+            retain_count: found.retain_rule()?.count().unwrap_or(count_by_age),
         })
     }
 }

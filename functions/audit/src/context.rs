@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use etcd_backup_aws::dlm::Orphan;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
@@ -34,6 +35,8 @@ pub struct Context<'a> {
     pub deleted: BTreeMap<ClusterName, AuditedCluster<'a>>,
     /// The clusters that aren't audited, because somebody has switched that off.
     pub off: BTreeSet<ClusterName>,
+    /// The snapshots that DLM will never delete, by volume.
+    pub orphans: HashMap<&'a VolumeId, Vec<(&'a Snapshot, Orphan)>>,
     /// The snapshots that our DLM policy took, by volume.
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
 }
@@ -46,6 +49,8 @@ impl<'a> Context<'a> {
             .map(|(name, listed)| (name.clone(), AuditedCluster::new(name, listed, account, now)))
             .partition(|(_, cluster)| cluster.exists);
         let taken = account.snapshots.iter().filter(|one| account.has_taken(one));
+        let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
+        let orphans = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
         let daily = account.actual(&settings.daily).unwrap_or(settings.daily);
         Self {
             settings,
@@ -58,6 +63,7 @@ impl<'a> Context<'a> {
             clusters,
             deleted,
             off: off.into_keys().collect(),
+            orphans: orphans.into_iter().into_group_map_by(|(snapshot, _)| &snapshot.volume_id),
             taken: taken.into_group_map_by(|snapshot| &snapshot.volume_id),
         }
     }

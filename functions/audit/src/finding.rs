@@ -54,11 +54,11 @@ pub enum Kind {
     PolicyMissing,
     /// A restore isn't done after 30 minutes, or has left the cluster down.
     RestoreUnfinished,
-    /// converge waits for consent to manage or change the DLM policy, or there are several.
+    /// converge waits for consent to manage or change the DLM policy, or its age is too short, or there are several.
     PolicyUnmanaged,
     /// The running etcd has a problem.
     EtcdWarning,
-    /// DLM has fewer snapshots of a volume than it should keep.
+    /// A volume has fewer snapshots than DLM should keep, or far more.
     RetentionWrong,
     /// The replica of kops's state store gets no new backups, or can't be listed.
     ReplicaStale,

@@ -1,6 +1,6 @@
 //! The result of an audit.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt;
 
 use etcd_backup_core::advice::Advice;
@@ -113,12 +113,11 @@ impl Audit {
 /// They may include snapshots of the control-plane nodes' root volumes, because kops adds the role tag to these, too.
 fn orphaned_snapshots(context: &Context, findings: &[Finding]) -> OrphanedSnapshots {
     let account = context.account;
-    let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
     // The orphaned snapshots of a lost cluster are its backups, so they aren't offered for deletion.
     let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
     let lost = BTreeSet::from_iter(losses.flat_map(Finding::all_clusters));
     let is_needed = |tags: &Tags| !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster));
-    let mut orphaned = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
+    let mut orphaned = Vec::from_iter(context.orphans.values().flatten());
     orphaned.retain(|(one, _)| account.dlm_failure.is_none() && !is_needed(&one.tags));
     let expired = orphaned.iter().filter(|(one, orphan)| {
         context.now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)

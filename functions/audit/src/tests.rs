@@ -848,6 +848,49 @@ fn retention_wrong() {
 }
 
 #[test]
+fn retention_by_age() {
+    // The age of the daily snapshots, the day that has none, and what is found.
+    for (number, unit, day, expected) in [
+        (14, "DAYS", "09", ""),
+        (14, "DAYS", "10", "retention_wrong"),
+        (2, "WEEKS", "10", "retention_wrong"),
+        (1, "MONTHS", "09", "retention_wrong"),
+        (1, "YEARS", "08", ""),
+        (13, "DAYS", "10", "policy_unmanaged"),
+        (1, "WEEKS", "17", "policy_unmanaged, retention_wrong"),
+        (1, "DAYS", "21", "policy_unmanaged"),
+    ] {
+        let found = found(|account| {
+            let rule = RetainRule::builder().interval(number).interval_unit(unit.into()).build();
+            account.policies.ours[0].details.schedules.as_mut().unwrap()[0].retain_rule = Some(rule);
+            account.snapshots.retain(|one| one.started != time(&format!("{day}T06:00")));
+        });
+        assert_eq!(found, expected, "{number} {unit} {day}");
+    }
+}
+
+#[test]
+fn snapshots_that_pile_up() {
+    let with = |surplus, change: Damage| {
+        found(|account| {
+            for hour in 0..surplus {
+                let started = time("20T00:30") - SignedDuration::from_hours(hour);
+                account.snapshots.push(snapshot(&account.volumes[0], HOURLY_SCHEDULE_NAME, started));
+            }
+            change(account);
+        })
+    };
+    assert_snapshot!(with(24, |_| {}), @"");
+    assert_snapshot!(with(25, |_| {}), @"retention_wrong main/a");
+    assert_snapshot!(with(25, |a| a.policies.ours[0].modified = time("20T00:00")), @"retention_wrong main/a");
+    assert_snapshot!(with(25, |a| a.policies.ours[0].modified = time("20T01:00")), @"");
+    assert_snapshot!(with(25, |a| retag(a.snapshots.last_mut().unwrap(), &format!("{DLM_POLICY}=policy-deleted"))), @"");
+    assert_snapshot!(with(25, |a| a.locks_failure = Some(AwsError::permanent("ec2:DescribeLockedSnapshots", "no"))), @"");
+    assert_snapshot!(with(25, |a| a.policies.ours[0].tags.clear()), @"policy_unmanaged");
+    assert!(!with(25, |a| lose(a, &["vol-main-b", "vol-main-c"])).contains("retention_wrong"));
+}
+
+#[test]
 fn a_daily_run_that_most_members_lack_is_a_finding() {
     // The members and the days that lack their snapshot, and the last change of the policy.
     for (members, days, modified, cell, worst) in [
@@ -968,8 +1011,9 @@ fn a_command_tags_at_most_1000_snapshots() {
             account.snapshots.push(old);
         }
     });
-    assert_eq!(audit.findings[0].volume_id, Some("vol-main-a".into()));
-    assert_eq!(audit.findings[0].next_step.to_string().matches("snap-").count(), 1_000);
+    let finding = audit.findings.iter().find(|one| one.kind == finding::Kind::SnapshotTagWrong).unwrap();
+    assert_eq!(finding.volume_id, Some("vol-main-a".into()));
+    assert_eq!(finding.next_step.to_string().matches("snap-").count(), 1_000);
 }
 
 /// The advice depends on how many members are left.

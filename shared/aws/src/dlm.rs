@@ -13,8 +13,9 @@ use aws_sdk_dlm::types::{
 };
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, DuplicateTag};
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, DuplicateTag, SnapshotSchedule};
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::format::count;
 use etcd_backup_core::lock::days;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -94,19 +95,35 @@ impl Policy {
 
     /// How long a schedule keeps a snapshot at least. `None` if it is missing, or counts the runs of a cron expression.
     pub fn retention(&self, schedule: &str) -> Option<SignedDuration> {
-        let schedule = our_schedule(self.details.schedules(), schedule)?;
-        let rule = schedule.retain_rule()?;
-        if let Some(count) = rule.count() {
-            return Some(SignedDuration::from_hours(schedule.create_rule()?.interval()?.into()) * count);
-        }
-        let unit_days = match rule.interval_unit()? {
-            RetentionIntervalUnitValues::Years => 365,
-            RetentionIntervalUnitValues::Months => 28,
-            RetentionIntervalUnitValues::Weeks => 7,
-            _ => 1,
-        };
-        Some(days(unit_days) * rule.interval()?)
+        retention_bounds(our_schedule(self.details.schedules(), schedule)?).map(|(shortest, _)| shortest)
     }
+
+    /// The age at which a schedule deletes its snapshots, such as `1 week`, if that is too short for the wanted count.
+    pub fn too_short_age(&self, wanted: &SnapshotSchedule) -> Option<String> {
+        let schedule = our_schedule(self.details.schedules(), wanted.name)?;
+        let rule = schedule.retain_rule().filter(|_| schedule.archive_rule().is_none())?;
+        let unit = rule.interval_unit()?.as_str().trim_end_matches('S').to_lowercase();
+        let age = count(rule.interval()? as usize, &unit);
+        let (_, longest) = retention_bounds(schedule)?;
+        (longest < wanted.interval() * wanted.retain_count).then_some(age)
+    }
+}
+
+/// The shortest and the longest time that a schedule's retention can mean. `None` for a count with a cron expression.
+fn retention_bounds(schedule: &Schedule) -> Option<(SignedDuration, SignedDuration)> {
+    let rule = schedule.retain_rule()?;
+    if let Some(count) = rule.count() {
+        let time = SignedDuration::from_hours(schedule.create_rule()?.interval()?.into()) * count;
+        return Some((time, time));
+    }
+    let (shortest, longest) = match rule.interval_unit()? {
+        RetentionIntervalUnitValues::Days => (1, 1),
+        RetentionIntervalUnitValues::Weeks => (7, 7),
+        RetentionIntervalUnitValues::Months => (28, 31),
+        RetentionIntervalUnitValues::Years => (365, 366),
+        _ => (1, 366),
+    };
+    rule.interval().map(|units| (days(shortest) * units, days(longest) * units))
 }
 
 /// Whether a policy with these details takes snapshots of a volume with these tags.

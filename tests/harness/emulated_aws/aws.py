@@ -169,6 +169,7 @@ class EmulatedAws:
         self.dlm_error: str | None = None
         # Whether DLM misses its runs, although the policy stays enabled.
         self.dlm_misses_runs = False
+        self.dlm_deletes_nothing = False
         # The final states of DLM's next snapshots of a volume: "completed", "pending", "error" or "missing".
         self.planned_snapshots: dict[str, list[str]] = {}
 

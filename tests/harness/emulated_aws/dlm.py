@@ -1,8 +1,8 @@
 """Amazon Data Lifecycle Manager (DLM), which moto doesn't have: policies, and the snapshots that they take.
 
 Sources: the DLM API reference and https://docs.aws.amazon.com/ebs/latest/userguide/snapshot-ami-policy.html. A cron
-expression needs one time of day, and has no ranges or steps. Snapshots that are kept by age are never deleted, and none
-is archived. There are no event-based, default or AMI policies.
+expression needs one time of day, and has no ranges or steps. No snapshot is archived. There are no event-based,
+default or AMI policies.
 """
 
 import copy
@@ -351,6 +351,8 @@ def _run(aws: "EmulatedAws", policy: Policy, schedules: list[dict[str, Any]]) ->
         description = f"Created for policy: {policy.id} schedule: {longest['Name']}"
         snapshot = aws.take_snapshot(volume_id, all_tags, description, outcome)
         policy.snapshots[longest["Name"], volume_id].append(snapshot.id)
+        if "Interval" in longest["RetainRule"]:
+            aws.clock.after(_retention_hours(longest) * 3600, lambda: _expire(aws, policy, longest["Name"], snapshot))
 
     for index, volume_id in enumerate(volumes):
         aws.clock.after(index * _SECONDS_BETWEEN_VOLUMES, lambda volume_id=volume_id: take_snapshot(volume_id))
@@ -366,18 +368,29 @@ def _retention_hours(schedule: dict[str, Any]) -> int:
 
 
 def _delete_old_snapshots(aws: "EmulatedAws", policy: Policy, schedule: dict[str, Any], volume_ids: list[str]) -> None:
-    """Keeps a number of the schedule's snapshots for each targeted volume. Snapshots of other volumes stay for ever.
-
-    DLM abandons a snapshot that is locked when its turn comes, so that stays for ever, too.
-    """
+    """Keeps a number of the schedule's snapshots for each targeted volume. Snapshots of other volumes stay for ever."""
     count = schedule["RetainRule"].get("Count")
     for volume_id in volume_ids if count else []:
         present = [id for id in policy.snapshots[schedule["Name"], volume_id] if id in aws.ec2.snapshots]
         for id in present[:-count]:
-            if not is_locked(aws, aws.ec2.snapshots[id]):
-                aws.ec2.delete_snapshot(id)
-                aws.ec2.tags.pop(id, None)
+            _delete(aws, id)
         policy.snapshots[schedule["Name"], volume_id] = present[-count:]
+
+
+def _expire(aws: "EmulatedAws", policy: Policy, schedule: str, snapshot: Any) -> None:
+    """Deletes a snapshot at the age that its schedule had when it was taken. The last one of a deleted volume stays."""
+    is_enabled = policy.id in aws.policies and policy.state == "ENABLED"
+    has_schedule = any(one["Name"] == schedule for one in policy.details["Schedules"])
+    is_last = policy.snapshots[schedule, snapshot.volume_id][-1] == snapshot.id
+    if is_enabled and has_schedule and (snapshot.volume_id in aws.ec2.volumes or not is_last):
+        _delete(aws, snapshot.id)
+
+
+def _delete(aws: "EmulatedAws", id: str) -> None:
+    """DLM abandons a snapshot that is locked when its turn comes, so that stays for ever."""
+    if id in aws.ec2.snapshots and not is_locked(aws, aws.ec2.snapshots[id]) and not aws.dlm_deletes_nothing:
+        aws.ec2.delete_snapshot(id)
+        aws.ec2.tags.pop(id, None)
 
 
 OPERATIONS = {

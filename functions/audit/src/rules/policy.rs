@@ -118,3 +118,19 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     }
     findings
 }
+
+/// converge doesn't raise an age, because it could never lower it again after a typing error in the settings.
+pub fn age_too_short(context: &Context) -> Vec<Finding> {
+    // Without a stack, the settings are only the defaults.
+    let policy = context.account.adopted_policy().filter(|_| !context.settings.is_local());
+    let findings = context.settings.schedules().filter_map(|wanted| {
+        let (name, kept, age) = (wanted.name, wanted.retain_count, policy?.too_short_age(wanted)?);
+        let message = format!(
+            "The schedule \"{name}\" keeps its snapshots for {age}, which is too short for the {kept} that the \
+             settings ask for."
+        );
+        let next_step = "converge doesn't change a retention by age. Raise it in the DLM policy, or lower the setting.";
+        Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(format!("{name} {age}")))
+    });
+    findings.collect()
+}

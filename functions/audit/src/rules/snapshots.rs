@@ -9,7 +9,7 @@ use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MAST
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, WrongTags, create_tags, has_etcd_tag, is_quorum};
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
-use itertools::Itertools;
+use itertools::{Itertools, iproduct};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
@@ -160,6 +160,39 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
             _ => finding,
         })
     })
+}
+
+/// A volume has more snapshots past a schedule's retention than the settings keep. One stays after each long lock.
+pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+    let account = context.account;
+    let Some(policy) = account.adopted_policy().filter(|_| cluster.is_running() && account.locks_failure.is_none())
+    else {
+        return Vec::new();
+    };
+    let mut findings = Vec::new();
+    for (schedule, volume) in iproduct!(context.settings.schedules(), cluster.etcd.volumes.values().flatten()) {
+        let orphans = context.orphans.get(&volume.id).into_iter().flatten().map(|(snapshot, _)| snapshot);
+        let of_schedule = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
+        let unlocked = of_schedule.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();
+        // After a retention is lowered, earlier snapshots stay although DLM works: they keep their age, or were locked.
+        // Test: `test_a_lowered_retention_is_silent`.
+        let are_from_before_change =
+            unlocked.iter().all(|one| (policy.created..policy.modified).contains(&one.started));
+        if unlocked.len() <= schedule.retain_count as usize || are_from_before_change {
+            continue;
+        }
+        let message = format!(
+            "DLM hasn't deleted {} snapshots of {} that are past the retention of \"{}\". They cost money.",
+            unlocked.len(),
+            described(volume),
+            schedule.name
+        );
+        let next_step = advice!("Look in CloudTrail for failed calls of DeleteSnapshot. To see what can be deleted:")
+            .command(context.shell.etcd_backup("prune", &cluster.name).words("--dry-run"));
+        let cause = format!("surplus of {}", schedule.name);
+        findings.push(Finding::warning(Kind::RetentionWrong, message, next_step).of_volume(volume).with_cause(cause));
+    }
+    findings
 }
 
 /// Checks the snapshots that our schedules took of each volume. Other schedules may add other tags.

@@ -3,15 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
-use aws_sdk_dlm::types::{RetentionIntervalUnitValues, Schedule};
+use aws_sdk_dlm::types::Schedule;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, has_etcd_tag};
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, STARTED_WITHIN};
 use etcd_backup_core::ids::{SnapshotId, VolumeId};
-use etcd_backup_core::lock::days;
 use jiff::SignedDuration;
 
-use super::Policies;
+use super::{Policies, retention_bounds};
 
 /// How long `prune` keeps what no schedule has a retention for, unless a person names another age.
 pub const LEFTOVERS_KEPT: SignedDuration = SignedDuration::from_hours(14 * 24);
@@ -101,13 +100,6 @@ impl Policies {
 
 /// How long a schedule keeps a snapshot at most. `None` if it archives them, or counts the runs of a cron expression.
 fn longest_retention(schedule: &Schedule) -> Option<SignedDuration> {
-    let rule = schedule.retain_rule().filter(|_| schedule.archive_rule().is_none())?;
-    let unit = match (rule.count(), rule.interval_unit()) {
-        (Some(_), _) => SignedDuration::from_hours(schedule.create_rule()?.interval()?.into()),
-        (_, Some(RetentionIntervalUnitValues::Days)) => days(1),
-        (_, Some(RetentionIntervalUnitValues::Weeks)) => days(7),
-        (_, Some(RetentionIntervalUnitValues::Months)) => days(31),
-        _ => days(366),
-    };
-    Some(unit * rule.count().or(rule.interval())? + STARTED_WITHIN)
+    let (_, longest) = retention_bounds(schedule).filter(|_| schedule.archive_rule().is_none())?;
+    Some(longest + STARTED_WITHIN)
 }

@@ -1,0 +1,113 @@
+"""Tests the findings about retention by age, and about snapshots that DLM doesn't delete."""
+
+import pytest
+
+from harness.aws import SCHEDULED_EVENT
+from harness.invariants import invoke_offered
+
+
+def age(text):
+    number, unit = text.split()
+    return {"Interval": int(number), "IntervalUnit": unit}
+
+
+def managed_cluster(aws, daily_age=None, **settings):
+    """With an age, the policy is like an adopted one, to which converge has added the hourly schedule."""
+    aws.settings |= settings
+    cluster = aws.cluster(control_plane_nodes=1)
+    policy = aws.policies[aws.invoke("converge", {})["policy_id"]]
+    if daily_age:
+        policy.details["Schedules"] = [policy.details["Schedules"][0] | {"RetainRule": age(daily_age)}]
+        aws.advance(seconds=1)
+        aws.invoke("converge", SCHEDULED_EVENT)
+        set_daily_age(aws, daily_age)
+    return cluster
+
+
+def set_daily_age(aws, text):
+    [policy] = aws.policies.values()
+    daily, *others = policy.details["Schedules"]
+    aws.advance(seconds=1)
+    details = policy.details | {"Schedules": [daily | {"RetainRule": age(text)}, *others]}
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
+
+
+def daily_snapshots(aws, cluster, member="main/a"):
+    of_volume = [one.id for one in aws.ec2.snapshots.values() if one.volume_id == cluster.volumes[member]]
+    return [id for id in of_volume if "Daily" in aws.ec2.tags[id].get("aws:dlm:lifecycle-schedule-name", "")]
+
+
+def found_after(aws, **duration):
+    """The kinds of the findings. The stack first checks the cluster and locks a snapshot, if that is due."""
+    aws.advance(**duration)
+    aws.invoke("restore", SCHEDULED_EVENT)
+    return [finding["kind"] for finding in aws.invoke("audit", {})["findings"]]
+
+
+def test_deleted_snapshots_are_missed_with_retention_by_age(aws):
+    cluster = managed_cluster(aws, "2 WEEKS", SNAPSHOT_LOCK="none")
+    assert found_after(aws, days=16) == []
+    assert len(daily_snapshots(aws, cluster)) == 14
+    for id in daily_snapshots(aws, cluster):
+        aws.boto("ec2").delete_snapshot(SnapshotId=id)
+    assert found_after(aws, minutes=1) == ["retention_wrong"]
+    assert "13 of the last 13 daily runs" in aws.messages[-1]["message"]
+
+
+def test_an_age_that_is_too_short_warns_until_it_or_the_setting_is_changed(aws):
+    managed_cluster(aws, "1 WEEKS")
+    assert found_after(aws, days=1) == ["policy_unmanaged"]
+    assert "for 1 week, which is too short for the 14" in aws.messages[-1]["message"]
+    assert not aws.invoke("audit", {}, settings={"RETAIN_COUNT": "7"})["findings"]
+    assert aws.command("audit", "--local", "--state", "none").stdout.startswith("OK")
+
+    set_daily_age(aws, "1 MONTHS")
+    assert not aws.invoke("audit", {}, settings={"RETAIN_COUNT": "31"})["findings"]
+    assert len(aws.invoke("audit", {}, settings={"RETAIN_COUNT": "32", "HOURLY_RETAIN_COUNT": "25"})["findings"]) == 2
+
+
+@pytest.mark.parametrize("daily_age", [None, "14 DAYS"])
+def test_snapshots_that_dlm_does_not_delete_warn_until_they_are_pruned(aws, daily_age):
+    cluster = managed_cluster(aws, daily_age)
+    aws.dlm_deletes_nothing = True
+    assert found_after(aws, days=3) == ["retention_wrong"]
+    assert "DLM hasn't deleted" in aws.messages[-1]["message"]
+    assert "Plan to delete" in invoke_offered(aws, aws.messages[-1]["message"])["text"]
+    assert aws.command("prune", cluster.name, "--yes").returncode == 0
+    assert found_after(aws, minutes=1) == []
+
+
+def test_locked_snapshots_are_no_surplus(aws):
+    cluster = managed_cluster(aws, RETAIN_COUNT="2", HOURLY_RETAIN_COUNT="0")
+    aws.dlm_deletes_nothing = True
+    assert found_after(aws, days=6) == ["retention_wrong"]
+    for member in cluster.volumes:
+        oldest = daily_snapshots(aws, cluster, member)[0]
+        aws.boto("ec2").lock_snapshot(SnapshotId=oldest, LockMode="governance", LockDuration=7)
+    assert found_after(aws, minutes=1) == []
+
+
+@pytest.mark.parametrize("daily_age", [None, "14 DAYS"])
+def test_a_lowered_retention_is_silent(aws, daily_age):
+    cluster = managed_cluster(aws, daily_age, HOURLY_RETAIN_COUNT="0")
+    for _ in range(5):
+        assert found_after(aws, days=1) == []
+    aws.settings["RETAIN_COUNT"] = "2"
+    if daily_age:
+        set_daily_age(aws, "2 DAYS")
+    aws.plan_and_converge()
+    for _ in range(4):
+        assert found_after(aws, days=2) == []
+    assert len(daily_snapshots(aws, cluster)) == 5 + 2
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("hours", [1, 6, 24])
+def test_retention_by_age_is_silent_at_any_time_and_after_a_restore(aws, hours):
+    aws.dlm_delay_seconds = (0, 3500)
+    cluster = managed_cluster(aws, "2 DAYS", INTERVAL_HOURS=str(hours), RETAIN_COUNT=str(48 // hours))
+    aws.advance(days=3)
+    for step in range(24):
+        assert found_after(aws, minutes=173) == []
+        if step == 8:
+            assert aws.plan_and_restore({"cluster": cluster.name})["stage"] == "done"
