@@ -695,8 +695,9 @@ Resources:
     Condition: HasAlertEmail
     Properties: {TopicArn: !Ref Alerts, Protocol: email, Endpoint: !Ref AlertEmail}
 
-  # There is no alarm for restore, because the person who invokes it sees the errors. The audit reports restores that
-  # don't end. NoAudit watches the audit, because a single failure among 96 a day does no harm.
+  # There is no alarm for restore. A person who invokes it sees the errors. It also runs on a schedule, and the audit
+  # warns after two days without its check, and reports restores that don't end. NoAudit watches the audit, because a
+  # single failure among 96 a day does no harm.
   ScheduledFunctionFailed:
     Type: AWS::CloudWatch::Alarm
     Properties:
