@@ -53,10 +53,11 @@ impl<'a> Page<'a> {
                 return Err("has keys in the wrong order");
             }
             used_bytes += element.key.len() + element.value.len();
+            // Checked for each element, or thousands of keys could have the same megabytes compared.
+            if used_bytes > page.len() {
+                return Err("has elements that overlap");
+            }
             elements.push(element);
-        }
-        if used_bytes > page.len() {
-            return Err("has elements that overlap");
         }
         Ok(Self { is_branch, elements })
     }
@@ -79,5 +80,21 @@ impl<'a> Element<'a> {
             is_bucket: le32(element, 0) & ELEMENT_IS_BUCKET != 0,
             child: 0,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_keys_are_found_before_all_are_compared() {
+        let mut page = vec![0; 4096];
+        page[8..12].copy_from_slice([LEAF, 3].map(u16::to_le_bytes).as_flattened());
+        // The third key is in the wrong order.
+        for (at, key_bytes) in [(16, 3000), (32, 3001), (48, 1)] {
+            page[at..at + 12].copy_from_slice([0, 64, key_bytes].map(u32::to_le_bytes).as_flattened());
+        }
+        assert_eq!(Page::parse(&page, 0).err(), Some("has elements that overlap"));
     }
 }

@@ -30,9 +30,11 @@ use crate::read_ahead::ReadAhead;
 const VERSIONS_MAX: usize = 5_000_000;
 /// A member can have two alarms, and etcd recommends at most 7 members. Each request looks at all alarms.
 const ALARMS_MAX: usize = 100;
-/// How many keys all conditions together may visit, beyond the first of each. Those of Kubernetes have no range, and
-/// read no value (k8s.io/apiserver, `pkg/storage/etcd3`).
+/// How many stored keys the requests of a log may visit, beyond those that they name. Those of Kubernetes visit none:
+/// they have no condition on a range or a value, and keep no value (k8s.io/apiserver, `pkg/storage/etcd3`).
 const VISITS_MAX: usize = 10_000_000;
+/// To read this much of a stored value takes about as long as to visit a key.
+const BYTES_PER_VISIT: usize = 100;
 
 type Key = Arc<[u8]>;
 
@@ -105,6 +107,7 @@ impl Replay {
         let decoded = match has_too_many_parts(&request) {
             Ok(true) => return Err(ReadError::unsupported("Its log has a transaction with too many operations.")),
             Ok(false) => InternalRaftRequest::decode(request).unwrap_or_default(),
+            // prost accepts more, such as groups, so it could decode parts that weren't counted.
             Err(_) => return Ok(()),
         };
         let before = self.history.versions.len();
@@ -153,7 +156,7 @@ impl Replay {
     fn count_visits(&self, keys: usize) -> Result<(), ReadError> {
         self.visits.set(self.visits.get() + keys);
         if self.visits.get() > VISITS_MAX {
-            return Err(ReadError::unsupported("The conditions in its log compare too many keys and values."));
+            return Err(ReadError::unsupported("The requests in its log read too many keys and values."));
         }
         Ok(())
     }
@@ -190,8 +193,8 @@ impl Replay {
                 Target::ModRevision => version.revision.cast_signed().cmp(&condition.mod_revision),
                 Target::Value if version.is_deletion() => return Ok(false),
                 Target::Value => {
-                    // A value is read from a file, which takes about as long as this many visits.
-                    self.count_visits(10 + version.value.bytes / 100)?;
+                    // Even a short value needs a call to the system.
+                    self.count_visits(10 + version.value.bytes / BYTES_PER_VISIT)?;
                     self.log_values.borrow_mut().flush()?;
                     self.history.value(version)?.cmp(&condition.value)
                 }
@@ -241,7 +244,10 @@ impl Replay {
         });
         version.revision = revision;
         version.number = version.number.saturating_add(1);
-        if !put.ignore_value {
+        if put.ignore_value {
+            // Whoever goes through the changes reads that value again.
+            self.count_visits(version.value.bytes / BYTES_PER_VISIT)?;
+        } else {
             let offset = self.log_values_bytes;
             let bytes = put.value.len();
             self.log_values.get_mut().write_all(&put.value)?;

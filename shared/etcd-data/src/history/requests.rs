@@ -22,6 +22,7 @@ pub(super) fn has_too_many_parts(request: &[u8]) -> Result<bool, Malformed> {
     while let Some((outer, message)) = unread.pop() {
         for field in Fields(message) {
             let (tag, value) = field?;
+            // The tags are those of the messages below.
             let inner = match (&outer, tag) {
                 (Part::Request, 6) | (Part::Operation, 4) => Part::Transaction,
                 (Part::Transaction, 1) => Part::Condition,

@@ -82,10 +82,13 @@ fn the_keys_that_conditions_visit_are_limited() {
 }
 
 #[test]
-fn the_values_that_conditions_read_are_limited() {
+fn the_values_that_requests_read_are_limited() {
     let put = field(4, [field(1, "a"), field(2, vec![1; 1 << 20])].concat());
     let has_value = field(1, [number(1, 1), number(2, 3), field(3, "a")].concat());
-    assert!(refusal([put, field(6, has_value.repeat(100_000))]).unwrap().contains("too many keys and values"));
+    let keeps_value = field(2, field(2, [field(1, "a"), number(5, 1)].concat()));
+    for part in [has_value, keeps_value] {
+        assert!(refusal([put.clone(), field(6, part.repeat(100_000))]).unwrap().contains("too many keys and values"));
+    }
 }
 
 #[test]
