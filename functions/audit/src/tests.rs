@@ -887,6 +887,7 @@ fn snapshots_that_pile_up() {
     assert_snapshot!(with(25, |a| retag(a.snapshots.last_mut().unwrap(), &format!("{DLM_POLICY}=policy-deleted"))), @"");
     assert_snapshot!(with(25, |a| a.locks_failure = Some(AwsError::permanent("ec2:DescribeLockedSnapshots", "no"))), @"");
     assert_snapshot!(with(25, |a| a.policies.ours[0].tags.clear()), @"policy_unmanaged");
+    assert_snapshot!(with(0, |a| a.policies.ours[0].details.schedules.as_mut().unwrap().truncate(1)), @"");
     assert!(!with(25, |a| lose(a, &["vol-main-b", "vol-main-c"])).contains("retention_wrong"));
 }
 

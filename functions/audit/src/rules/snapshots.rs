@@ -162,19 +162,23 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     })
 }
 
-/// A volume has more snapshots past a schedule's retention than the settings keep. One stays after each long lock.
+/// A volume has more snapshots past a schedule's retention than the settings keep.
+///
+/// Fewer are no finding, because one stays after each long lock.
 pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let account = context.account;
     let Some(policy) = account.adopted_policy().filter(|_| cluster.is_running() && account.locks_failure.is_none())
     else {
         return Vec::new();
     };
+    // While its schedule and its volume are in use, a snapshot is only an orphan if it is past the retention.
+    let schedules = context.settings.schedules().filter(|schedule| account.actual(schedule).is_some());
     let mut findings = Vec::new();
-    for (schedule, volume) in iproduct!(context.settings.schedules(), cluster.etcd.volumes.values().flatten()) {
+    for (schedule, volume) in iproduct!(schedules, cluster.etcd.volumes.values().flatten()) {
         let orphans = context.orphans.get(&volume.id).into_iter().flatten().map(|(snapshot, _)| snapshot);
-        let of_schedule = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
-        let unlocked = of_schedule.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();
-        // After a retention is lowered, earlier snapshots stay although DLM works: they keep their age, or were locked.
+        let overdue = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
+        let unlocked = overdue.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();
+        // After a retention is lowered, a working DLM leaves the snapshots that have the old age limit, or a lock.
         // Test: `test_a_lowered_retention_is_silent`.
         let are_from_before_change =
             unlocked.iter().all(|one| (policy.created..policy.modified).contains(&one.started));
