@@ -69,6 +69,15 @@ def test_a_plan_waits_for_the_download(aws, cluster, how, seconds, has_snapshot)
     assert restored(aws, cluster, how) == newest
 
 
+def test_a_plan_keeps_the_newest_backup_if_later_downloads_fail(aws, cluster):
+    cluster.back_up()
+    newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
+    aws.after_each_call.append(lambda call: f"{newest}/etcd.backup.gz" in str(call.parameters) and fail_downloads(aws))
+    planned = plan(aws, cluster)
+    assert planned["backup"]["id"] == newest and "s3:GetObject failed" in planned["text"]
+    assert "Newer backups may exist" not in planned["text"]
+
+
 @pytest.mark.parametrize(("fail", "minutes"), [(fail_listings, 1), (fail_downloads, 16)])
 def test_the_event_only_plans_if_newer_backups_of_kops_stay_unread(aws, cluster, fail, minutes):
     snapshot = cluster.back_up()["main/a"]

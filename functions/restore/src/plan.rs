@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
 use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
-use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, Next};
+use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, Next, Source};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::MAIN;
@@ -129,8 +129,13 @@ async fn attempt(
         Purpose::Restore | Purpose::Drill => read_source(context, &mut catalog, event).await,
         Purpose::Recheck => known_source(aws, &mut catalog).await.map(|source| (source, Vec::new(), None)),
     };
-    // After a failed download, `read` may have an older backup, or a false `NoBackup`.
-    if awaits_download && let Some(error) = catalog.state_store.outage() {
+    // After a failed download, `read` may have an older backup, or a false `NoBackup`. If it has one of kops, that was
+    // read before the failure, and another attempt might not get it again.
+    let is_of_kops = matches!(&read, Ok((.., Some(opened))) if opened.backup.base().source == Source::StateStore);
+    if awaits_download
+        && !is_of_kops
+        && let Some(error) = catalog.state_store.outage()
+    {
         return Err(error.clone().into());
     }
     let (source, mut warnings, backup) = read?;
