@@ -24,7 +24,7 @@ pub enum Action {
     /// Find out whether a restore would work, and record that for the audit.
     Check,
     /// With `restore_id`, apply that plan or resume that restore. Without it, make a plan, and apply it if the
-    /// cluster is lost. Only an event without an action may leave the id out.
+    /// cluster is lost and no newer backup is unread. Only an event without an action may leave the id out.
     #[default]
     Restore,
     /// Show the progress of a restore.
