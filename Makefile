@@ -34,7 +34,7 @@ demo playground picture: .venv/installed
 	@PYTHONPATH=tests $(PYTHON) tests/demo/$@.py
 
 .PHONY: test test-all
-test: PYTEST_FLAGS := -m 'not exhaustive'
+test: PYTEST_FLAGS := -m 'not slow'
 test: ## Run the usual case of every feature
 test-all: ## Also run the long random and exhaustive tests
 test test-all: .venv/installed .venv-sam/installed

@@ -5,13 +5,21 @@ from collections.abc import Iterator
 import pytest
 
 from harness.aws import Aws
+from harness.cases import SLOW_FIXTURES, USUAL_CASES
 from harness.invariants import RestoreRules
 from harness.programs import require
 from harness.stack import Stack
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "exhaustive: a long random or exhaustive test, which only `make test-all` runs")
+    config.addinivalue_line(
+        "markers", "slow: takes seconds and is no feature's usual case, so `make test` leaves it out"
+    )
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    if SLOW_FIXTURES & {*item.fixturenames} and not USUAL_CASES & {item.originalname, item.path.name}:
+        item.add_marker("slow")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -30,6 +30,8 @@ from harness.shell import blocks, section
 from harness.template import schedules
 from harness.written_volume import etcd_on
 
+pytestmark = pytest.mark.slow
+
 PAGE = "docs/guides/acceptance.md"
 NAME = "k8s.mycompany.tld"
 STEPS = re.findall(r"^\| (.*?) \|", section(PAGE, "What it tests"), re.MULTILINE)[1:]
@@ -247,14 +249,12 @@ def test_a_drill_that_fails_after_a_dropped_connection_is_a_failure(aws, account
     assert [event.get("action") for event in account.events].count("drill") == 2
 
 
-@pytest.mark.exhaustive
 def test_a_missing_alert_and_lost_data_are_failures_but_a_dropped_connection_is_not(account, run):
     account.has_audits = account.are_writes_saved = account.are_long_calls_answered = False
     run(ALERT, CONFIG_MAP)
     assert not account.leftovers()
 
 
-@pytest.mark.exhaustive
 def test_ctrl_c_during_the_restore_leaves_nothing_behind(aws, account, run, monkeypatch):
     def sleep(seconds):
         if {"cluster": NAME} in account.events:

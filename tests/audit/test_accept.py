@@ -514,6 +514,7 @@ def test_blank_volumes_of_a_cluster_that_was_lost_weeks_ago_are_no_new_cluster(a
     ("loss", "days_to_blank_volumes", "days_to_stack"),
     [("lost", 0, 8), ("lost", 6, 2), ("lost", 10, 0), ("deleted", 10, 0)],
 )
+@pytest.mark.slow
 def test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts(
     aws, loss, days_to_blank_volumes, days_to_stack
 ):
@@ -600,6 +601,7 @@ def test_the_page_prunes_all_deleted_clusters_of_a_pipeline(aws, stack):
     assert {aws.ec2.tags[id]["KubernetesCluster"] for id in aws.ec2.snapshots} == {kept.name}
 
 
+@pytest.mark.slow
 def test_records_expire_90_days_after_their_cluster_is_gone(aws):
     stack = Stack(aws, HOURLY_RETAIN_COUNT="0", DRILL_INTERVAL_DAYS="7")
     deleted, parked = stack.add_cluster(), stack.add_cluster("parked.mycompany.tld")

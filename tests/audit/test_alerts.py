@@ -29,6 +29,7 @@ def cluster(stack):
     return cluster
 
 
+@pytest.mark.slow
 def test_ordinary_days_are_silent(aws):
     aws.take_usual_time()
     aws.dlm_delay_seconds = (50 * 60, 58 * 60)
@@ -264,6 +265,7 @@ def test_a_stack_without_a_cluster_warns(stack):
     assert stack.run(minutes=30) == ["WARNING: cluster missing"]
 
 
+@pytest.mark.slow
 def test_the_next_daily_run_repeats_a_failed_drill(aws):
     aws.advance(hours=1)
     stack = Stack(aws, DRILL_INTERVAL_DAYS="7")
@@ -385,6 +387,7 @@ def test_an_empty_etcd_on_blank_volumes_resolves_nothing(aws, stack, cluster):
 
 
 @pytest.mark.parametrize(("retained", "end"), [(7, "time"), (2, "time"), (2, "restore"), (2, "old data")])
+@pytest.mark.slow
 def test_a_loss_of_data_outlasts_the_last_good_backup(aws, retained, end):
     aws.advance(hours=2)
     settings = {"RETAIN_COUNT": str(retained), "HOURLY_RETAIN_COUNT": "0", "SNAPSHOT_LOCK": "none"}

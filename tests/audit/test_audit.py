@@ -224,6 +224,7 @@ def test_a_copy_does_not_hide_a_wrong_tag_of_the_volume_that_is_kept(aws, is_att
     assert kinds(aws.invoke("audit", {})) == ["volume_tag_wrong"]
 
 
+@pytest.mark.slow
 def test_planned_changes_cause_no_findings(aws):
     cluster = aws.cluster(control_plane_nodes=1)
     settings = {}
@@ -281,6 +282,7 @@ def test_a_member_that_has_lost_both_volumes_gets_its_runbook(aws, backed_up):
 @pytest.mark.parametrize(
     "has_control_plane", [False, True], ids=["without control-plane nodes", "with control-plane nodes"]
 )
+@pytest.mark.slow
 def test_a_lost_cluster_keeps_its_backups_and_its_finding_over_the_weekend(aws, backed_up, has_control_plane):
     """Afterwards the audit gives up on it, unless it still has control-plane nodes."""
     backed_up.lose_volumes()

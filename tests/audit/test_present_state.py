@@ -9,6 +9,8 @@ from harness.images import put_on, replaced_image
 from harness.invariants import assert_audit_is_consistent, invoke_offered
 from harness.restore_helpers import apply, ask, deny, operations, plan, protect_node, refusal, stopped_at
 
+pytestmark = pytest.mark.slow
+
 STORE = "s3://my-kops-state"
 
 

@@ -15,12 +15,13 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from harness.cases import cases
 from harness.fleet import Cluster
 from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered
 from harness.restore_helpers import apply, plan, refusal
 from harness.stack import STORE, Stack, metric
+
+pytestmark = pytest.mark.slow
 
 AUDITS = 70
 PAGED_WITHIN = timedelta(minutes=30)
@@ -138,7 +139,7 @@ def of_cluster(aws, stack, cluster):
     yield Fault(cluster, everything, "not_restorable", "empty", empty, restore_earlier, needs=("s3", "dynamodb"))
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, int(os.environ.get("SEEDS", "3")))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "3"))))
 def test_each_fault_pages_once_and_resolved_is_true(aws, seed):
     chance, trouble = random.Random(seed), random.Random(-seed - 1)
     aws.advance(hours=1)

@@ -204,7 +204,7 @@ def delete_old_snapshots(aws):
             aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "1"))))
 def test_every_finding_is_true_and_none_is_missing(aws, seed):
     chance = random.Random(seed)

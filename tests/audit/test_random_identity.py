@@ -13,11 +13,12 @@ from contextlib import suppress
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.cases import cases
 from harness.images import database_in, put_on, replaced_image, uid_on, with_other_uid
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import ask
 from harness.stack import STORE, Stack
+
+pytestmark = pytest.mark.slow
 
 NAME = "k8s.mycompany.tld"
 
@@ -213,7 +214,7 @@ class Scenario:
         assert audit["text"].startswith("OK") == has_chosen_data, audit["text"]
 
 
-@pytest.mark.parametrize("seed", cases(range(1), range(1, 8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_only_the_chosen_data_is_ok(aws, tmp_path, seed):
     scenario = Scenario(aws, seed, tmp_path)
     if seed == 0:

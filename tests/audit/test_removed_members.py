@@ -12,6 +12,8 @@ from harness.restore_helpers import apply, ask, changes, refusal
 from harness.shell import blocks, run_bash
 from harness.stack import STORE
 
+pytestmark = pytest.mark.slow
+
 NAME = "k8s.mycompany.tld"
 DOWN = f"CRITICAL: etcd is down for {NAME}"
 LOST = f"CRITICAL: volume missing for {NAME}"
@@ -281,7 +283,6 @@ def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, 
 # The ways out in docs/runbooks/change-members.md
 
 
-@pytest.mark.exhaustive
 def test_if_all_members_were_replaced_the_first_ones_count_until_their_tags_are_removed(aws, stack, cluster):
     cluster.update_by_kops(members="def")
     aws.advance(minutes=3)
@@ -293,7 +294,6 @@ def test_if_all_members_were_replaced_the_first_ones_count_until_their_tags_are_
     assert stack.run(minutes=30) == [f"RESOLVED: etcd is down for {NAME}"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("restore_rules")
 def test_three_of_five_members_that_lose_a_volume_are_restored(aws, stack):
     cluster = running(stack, nodes=5)
@@ -305,7 +305,6 @@ def test_three_of_five_members_that_lose_a_volume_are_restored(aws, stack):
     assert cluster.validate_by_kops(minutes=5) and {member[-1] for member in cluster.members} == {*"abc"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("restore_rules")
 def test_a_cluster_whose_new_members_never_joined_is_restored(aws, stack, cluster):
     stack.working.clear()
@@ -319,7 +318,6 @@ def test_a_cluster_whose_new_members_never_joined_is_restored(aws, stack, cluste
     assert cluster.validate_by_kops(minutes=5) and {member[-1] for member in cluster.members} == {*"ade"}
 
 
-@pytest.mark.exhaustive
 def test_a_backup_and_a_restore_bring_back_the_newer_data_of_a_left_over_volume(aws, stack, tmp_path):
     backups = Backups(aws, tmp_path)
     backups.by_kops(old := Data(1000, aws.now))
@@ -335,7 +333,6 @@ def test_a_backup_and_a_restore_bring_back_the_newer_data_of_a_left_over_volume(
     assert done["stage"] == "done" and aws.ec2.snapshots[done["backup"]["id"]].volume_id in left_over
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_a_control_plane_grows_again_on_blank_volumes(aws, stack, cluster, is_adopted):
     left_over = {cluster.volumes[member] for member in ("main/b", "main/c", "events/b", "events/c")}

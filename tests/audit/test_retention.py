@@ -88,6 +88,7 @@ def test_locked_snapshots_are_no_surplus(aws):
 
 
 @pytest.mark.parametrize("daily_age", [None, "14 DAYS"])
+@pytest.mark.slow
 def test_a_lowered_retention_is_silent(aws, daily_age):
     cluster = managed_cluster(aws, daily_age, HOURLY_RETAIN_COUNT="0")
     for _ in range(5):
@@ -101,7 +102,7 @@ def test_a_lowered_retention_is_silent(aws, daily_age):
     assert len(daily_snapshots(aws, cluster)) == 5 + 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("hours", [1, 6, 24])
 def test_retention_by_age_is_silent_at_any_time_and_after_a_restore(aws, hours):
     aws.dlm_delay_seconds = (0, 3500)

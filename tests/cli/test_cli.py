@@ -271,7 +271,7 @@ def test_the_command_goes_on_after_the_function_is_killed_or_an_answer_is_lost(a
     assert_is_restored(aws, cluster)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_file", [True, False], ids=["with its file", "without its file"])
 def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(aws, cluster, keeps_file):
     """Each run is killed at the first call that no run has reached before.
@@ -310,6 +310,7 @@ def test_without_a_stack_it_is_killed_before_and_after_each_call_and_run_again(a
 
 
 @pytest.mark.parametrize("stage", ["creating_volumes", "starting_etcd"])
+@pytest.mark.slow
 def test_a_restore_of_the_stack_ends_as_replaced_after_a_local_one(aws, stage):
     cluster = aws.cluster(NAME, control_plane_nodes=1)
     cluster.back_up()
@@ -447,6 +448,7 @@ def test_converge_with_the_default_settings_leaves_the_policy_of_a_stack_alone(a
     assert len(writes(aws)) == calls
 
 
+@pytest.mark.slow
 def test_exit_codes_never_claim_a_restore_that_does_not_serve(aws, cluster):
     # The first drill fails, with the initialization rate and without.
     aws.fail("ec2", "CreateVolume", count=2, code="VolumeLimitExceeded", status=400)

@@ -146,6 +146,7 @@ def compare(other, server, variables, keys, of_environment, options):
     return seen
 
 
+@pytest.mark.slow
 def test_it_signs_like_the_library_of_the_aws_cli_in_all_combinations(server, variables):
     names = ["staging", "stagign", "only-region", "role"]
     of_environment = [{}, {"AWS_DEFAULT_PROFILE": "staging"}, *({"AWS_PROFILE": name} for name in [*names, ""])]
@@ -154,6 +155,7 @@ def test_it_signs_like_the_library_of_the_aws_cli_in_all_combinations(server, va
     assert seen == {None, "EXPORTED", "OFTHEDEFAULT", "OFSTAGING", "ROLEOFSTAGING"}
 
 
+@pytest.mark.slow
 def test_with_exported_keys_it_signs_like_the_aws_cli(server, variables):
     require("aws")
     of_environment = [{}, {"AWS_PROFILE": "staging"}, {"AWS_PROFILE": "stagign"}]

@@ -322,6 +322,7 @@ def test_values_of_secrets_are_only_printed_if_asked_for(snapshots):
     assert passwords_in(run("diff", *snapshots, "secret/changed", "--patch", "--secrets").stdout) == list(PASSWORDS)
 
 
+@pytest.mark.slow
 def test_hostile_objects_send_no_control_codes_to_the_terminal(snapshots):
     text = all_output(snapshots, "configmaps,widgets", "-n", "evil") + all_output(snapshots, "configmaps,widgets")
     assert "title" in text

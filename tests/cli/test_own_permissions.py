@@ -8,6 +8,8 @@ import pytest
 from harness.shell import blocks
 from harness.stack import STORE
 
+pytestmark = pytest.mark.slow
+
 EBS = {
     "ebs:ListSnapshotBlocks",
     "ebs:GetSnapshotBlock",

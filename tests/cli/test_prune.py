@@ -61,6 +61,7 @@ def roll(aws, cluster, days=15):
 
 
 @pytest.mark.parametrize("has_stack", [True, False], ids=["stack", "no-stack"])
+@pytest.mark.slow
 def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_stack):
     """The person has only the permissions that the documentation asks for."""
     other = aws.cluster("other.mycompany.tld", control_plane_nodes=1, etcd_clusters=("main",))

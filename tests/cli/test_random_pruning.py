@@ -15,6 +15,8 @@ from harness.images import put_on, replaced_image
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import plan, resources
 
+pytestmark = pytest.mark.slow
+
 SCENARIOS = int(os.environ.get("SCENARIOS", "6"))
 ACTIONS = 10
 
@@ -125,9 +127,7 @@ class Life:
         self.deleted += len(gone)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.exhaustive] * (seed > 0)) for seed in range(SCENARIOS)]
-)
+@pytest.mark.parametrize("seed", range(SCENARIOS))
 def test_prune_never_deletes_a_backup_that_is_needed(aws, seed):
     life = Life(aws, seed)
     actions = [life.wait, life.wait, life.roll, life.lose_member, life.lose_cluster, life.empty_etcd]

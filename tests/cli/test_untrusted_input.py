@@ -150,6 +150,7 @@ def test_tags(aws, reader, evil):
         reader.invoke("restore", {"cluster": unknown, "action": "plan"})
 
 
+@pytest.mark.slow
 def test_names_of_autoscaling_groups(aws, reader, evil):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()

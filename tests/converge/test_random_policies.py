@@ -14,9 +14,10 @@ from datetime import timedelta
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.cases import cases
 from harness.emulated_aws.dlm import next_run
 from harness.invariants import event_to_agree
+
+pytestmark = pytest.mark.slow
 
 SCENARIOS = int(os.environ.get("SCENARIOS", "8"))
 POLICIES = 40
@@ -98,7 +99,7 @@ def deleted_sooner(before, after, now):
     return names
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, SCENARIOS)))
+@pytest.mark.parametrize("seed", range(SCENARIOS))
 def test_without_consent_no_snapshot_is_deleted_sooner(aws, seed):
     rng, dlm = random.Random(seed), aws.boto("dlm")
     created = aws.invoke("converge", {})

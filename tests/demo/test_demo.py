@@ -66,6 +66,7 @@ def test_the_playground_restores_a_cluster_and_ignores_the_real_account():
 
 
 @pytest.mark.parametrize("has_jq", [True, False])
+@pytest.mark.slow
 def test_the_readmes_event_restores_in_the_playground(tmp_path, has_jq):
     """With jq, it is pasted from the README. Without, it is the line that the playground shows."""
     [invoke] = [block.strip() for block in blocks("README.md") if "aws lambda invoke" in block]
@@ -108,12 +109,14 @@ def test_prose_is_wrapped_but_no_command():
     assert "\n" in wrapped(f"kops writes{rest}.")
 
 
+@pytest.mark.slow
 def test_the_playground_tells_a_loss_soon_and_once():
     printed = run("playground.py", "set -e; deploy-stack; lose-volumes; pass-time 30m; pass-time 1h")
     assert re.search("CRITICAL.*volume_missing.*has sent no alert", printed, re.DOTALL), printed
 
 
 @pytest.mark.parametrize("before", ["", "deploy-stack; pass-time 21h"], ids=["at once", "just after the daily run"])
+@pytest.mark.slow
 def test_the_welcome_text_leads_to_the_alert_about_a_missing_snapshot_and_to_its_end(before):
     stop, start = ("; ".join(step) for step in re.findall(r"(\S+-dlm) .*Then: (.*)", WELCOME))
     printed = run("playground.py", f"set -e; {before}\n{stop}; echo ---; {start}")
@@ -123,6 +126,7 @@ def test_the_welcome_text_leads_to_the_alert_about_a_missing_snapshot_and_to_its
     assert resolved in ended and resolved not in missed, printed
 
 
+@pytest.mark.slow
 def test_the_playground_accepts_each_rebuilt_cluster():
     rebuild = "rebuild-cluster; etcd-backup audit; etcd-backup accept k8s.mycompany.tld -y; etcd-backup audit"
     printed = run("playground.py", f"deploy-stack; {rebuild}; {rebuild}; pass-time 1h; etcd-backup audit")
@@ -131,6 +135,7 @@ def test_the_playground_accepts_each_rebuilt_cluster():
     assert [bool(re.search(story, one, re.DOTALL)) for one in rebuilds] == [True, True], printed
 
 
+@pytest.mark.slow
 def test_the_playground_shows_the_replica():
     typed = "set -e; deploy-stack; add-replica; pass-time 3h; etcd-backup audit; stop-replica; pass-time 3h"
     printed = run("playground.py", typed)
@@ -138,6 +143,7 @@ def test_the_playground_shows_the_replica():
     assert "replica_" not in printed.partition("deleted the replication rule")[0]
 
 
+@pytest.mark.slow
 def test_the_history_of_the_playground_has_no_gap_after_a_restore_or_with_a_stack():
     look = "delete-namespace; etcd-backup backup k8s.mycompany.tld; etcd-backup history k8s.mycompany.tld"
     printed = run(

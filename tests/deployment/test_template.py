@@ -601,6 +601,7 @@ def test_sam_keeps_the_spaces_in_the_example_of_the_page_on_settings():
     assert parsed_by_sam(example) == {"AuditSchedule": "cron(0 9 * * ? *)"}
 
 
+@pytest.mark.slow
 def test_terraform_deploys_a_release(cloudformation, tmp_path):
     require("terraform")
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")

@@ -10,6 +10,8 @@ from harness.restore_helpers import small_cluster
 from harness.shell import blocks, run_bash
 from harness.terraform import start_terraform
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     terraform = start_terraform(aws, tmp_path)

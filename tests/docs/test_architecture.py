@@ -9,7 +9,7 @@ NAME = "k8s.mycompany.tld"
 BEFORE_LOSS = "2026-11-22T09:00:00Z-000042"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_one_loss(aws, stack):
     def next_audit():
         """Its time, that of the check that it reports, and the subjects of its messages."""

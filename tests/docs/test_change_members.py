@@ -4,11 +4,12 @@ import re
 
 import pytest
 
-from harness.cases import cases
 from harness.images import put_on, sound_image
 from harness.programs import require
 from harness.shell import blocks, run_bash, run_with_real_cli, section
 from harness.stack import STORE, Stack
+
+pytestmark = pytest.mark.slow
 
 NAME = "k8s.mycompany.tld"
 SHRINKING = ("docs/runbooks/change-members.md", "Shrink the control plane")
@@ -62,10 +63,12 @@ def test_step_5_finds_a_forgotten_volume_and_a_correct_shrinking_goes_on(aws, cl
 
 @pytest.mark.parametrize(
     ("folder", "forgotten"),
-    cases(
-        [("moved/etcd", "main")],
-        [("moved/etcd", "events"), (f"moved/{NAME}/backups/etcd", "main"), ("my-kops-state/etcd", "main")],
-    ),
+    [
+        ("moved/etcd", "main"),
+        ("moved/etcd", "events"),
+        (f"moved/{NAME}/backups/etcd", "main"),
+        ("my-kops-state/etcd", "main"),
+    ],
 )
 def test_step_6_finds_a_missing_file_in_a_backup_store_that_the_functions_may_not_read(aws, cluster, folder, forgotten):
     s3, (bucket, prefix) = aws.boto("s3"), folder.split("/", 1)

@@ -154,6 +154,7 @@ def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
     assert policy.state == "ENABLED"
 
 
+@pytest.mark.slow
 def test_monthly_snapshots_are_kept_as_the_page_on_settings_says(aws, shell):
     require("jq")
     cluster = aws.cluster(control_plane_nodes=1)
@@ -206,6 +207,7 @@ def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(
     assert (done["stage"], done["backup"]["id"]) == ("done", good)
 
 
+@pytest.mark.slow
 def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
     """deployment/test_template.py deletes the stack. The snapshots are deleted in the console."""
     require("aws")

@@ -2,6 +2,7 @@
 
 import re
 
+from harness.cases import USUAL_CASES
 from harness.lambda_runtime import ROOT
 
 
@@ -15,3 +16,9 @@ def test_each_test_that_a_comment_names_exists():
     named = {*re.findall(r"\w+", " ".join(lists))}
     tests = {*re.findall(r"#\[test\]\s+fn (\w+)", rust), *re.findall(r"def (test_\w+)", text_of("tests/**/*.py"))}
     assert named and not named - tests
+
+
+def test_each_usual_case_exists():
+    """Otherwise a renamed test would drop out of `make test` unnoticed."""
+    files = {path.name for path in ROOT.glob("tests/*/*.py")}
+    assert not USUAL_CASES - files - {*re.findall(r"def (test_\w+)", text_of("tests/**/*.py"))}

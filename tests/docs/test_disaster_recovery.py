@@ -12,7 +12,6 @@ from fnmatch import fnmatch
 import pytest
 import yaml
 
-from harness.cases import cases
 from harness.images import put_on, replaced_image
 from harness.invariants import assert_runs_on, volumes_of
 from harness.lambda_runtime import ROOT
@@ -23,6 +22,8 @@ from harness.shell import blocks, kops_of, run_bash, section
 from harness.stack import Stack
 from harness.template import policies
 from harness.terraform import start_terraform
+
+pytestmark = pytest.mark.slow
 
 PAGE = "docs/guides/disaster-recovery.md"
 NAME = "k8s.mycompany.tld"
@@ -199,7 +200,7 @@ def follow_step_7(aws, cluster, volumes):
     assert not re.search("volume|snapshot|folder", step.split("Later, delete")[1])
 
 
-@pytest.mark.parametrize("case", cases(["usual"], ["restored before", "other target tags", *STAGES]))
+@pytest.mark.parametrize("case", ["usual", "restored before", "other target tags", *STAGES])
 def test_step_7_keeps_the_old_data_and_leaves_the_old_stack_quiet(aws, case):
     """If `case` is a stage, a restore in the failing Region was abandoned there."""
     stack = Stack(aws, TARGET_TAGS="backup=etcd") if case == "other target tags" else Stack(aws)

@@ -12,7 +12,6 @@ from datetime import datetime
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.cases import cases
 from harness.command import QUESTION, without_control_codes
 from harness.etcd import Member, free_port
 from harness.history import image, shop
@@ -115,13 +114,13 @@ def test_lost_cluster(aws, restore_rules):
     assert_runs_on(aws, cluster, {})
 
 
+@pytest.mark.slow
 def test_roll_back(aws, restore_rules):
-    cluster = deploy(aws)
+    cluster = deploy(aws, control_plane_nodes=1)
     wait_until(aws, cluster, "22 09:15")
     old = cluster.volumes
     first = aws.plan_and_restore({"cluster": NAME})["restore_id"]
     aws.advance(minutes=10)
-    aws.take_usual_time()
     with Page(aws, "docs/runbooks/roll-back.md") as page:
         assert first in page.show("status", page.screen("status").partition("\n\n")[0] + "\n…")
         plan, *_ = restore(page, "plan", {FIRST_RESTORE: first})
@@ -180,6 +179,7 @@ def test_failed_upgrade(aws, tmp_path):
         assert "is done" in run_bash(aws, f"{command.strip()} --yes")
 
 
+@pytest.mark.slow
 def test_restore_by_hand(aws):
     require("aws")
     cluster = aws.cluster(etcd_clusters=("main",))
@@ -344,8 +344,9 @@ def test_one_lost_member(aws, tmp_path):
 
 @pytest.mark.parametrize(
     ("members", "staying", "are_nodes_gone"),
-    cases([("abcde", "abc", False)], [("abcde", "abc", True), ("abc", "a", False)]),
+    [("abcde", "abc", False), ("abcde", "abc", True), ("abc", "a", False)],
 )
+@pytest.mark.slow
 def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
     """Shrinks a control plane. audit/test_removed_members.py has the rest of the page."""
     require("etcd", "etcdctl", "aws")

@@ -11,6 +11,8 @@ from harness.shell import blocks, run_bash, section
 from harness.stack import STORE
 from harness.terraform import start_terraform
 
+pytestmark = pytest.mark.slow
+
 PAGE = "docs/runbooks/one-lost-member.md"
 AUDIT, BACKUP, _, TERMINATE, *_ = blocks(PAGE)
 
@@ -60,7 +62,6 @@ def test_terraform_gives_the_member_a_blank_volume(aws, tmp_path):
     assert not aws.ec2.volumes[faulty].attachment
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["damaged", "emptied"])
 def test_the_warning_about_one_of_three_members_ends_without_a_restore(aws, stack, tmp_path, fault):
     assert "all others run, remove [kops's tags]" in section("docs/runbooks/alerts.md", "not_restorable")

@@ -11,6 +11,8 @@ from harness.pages import FIRST_RESTORE
 from harness.restore_helpers import calls_of, changes, when_first
 from harness.shell import blocks, run_bash, section
 
+pytestmark = pytest.mark.slow
+
 RUNBOOK = "docs/runbooks/lost-cluster.md"
 [PREPARE] = blocks(RUNBOOK, "1. Prepare")
 AUDIT, RESTORE, RESUME, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:5]]

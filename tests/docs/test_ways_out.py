@@ -17,7 +17,7 @@ from harness.stack import STORE, Stack
 NAME = "k8s.mycompany.tld"
 DOUBT = "may have lost its data"
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.slow
 
 
 def audit(aws):

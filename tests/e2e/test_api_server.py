@@ -19,6 +19,8 @@ from harness.programs import require
 from harness.recording import snapshot_now, volume_of
 from harness.shell import blocks, section
 
+pytestmark = pytest.mark.slow
+
 PROGRAMS = ("etcd", "etcdctl", "kube-apiserver", "kube-controller-manager", "kubectl")
 
 DISK = {"accessModes": ["ReadWriteOnce"], "storageClassName": "manual"}

@@ -224,7 +224,7 @@ def test_groups_launch_no_instance_without_capacity_or_while_suspended(aws):
     assert len(cluster.control_plane_nodes) == 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_every_cluster_of_kops_tests_can_be_created(aws):
     for kops_fleet in fleet.kops_fleets():
         aws.reset()

@@ -314,6 +314,7 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", range(SCENARIOS))
+@pytest.mark.slow
 def test_random_members_never_cost_data_without_a_warning(aws, backups, seed):
     scenario = Scenario(aws, backups, seed)
     scenario.run()

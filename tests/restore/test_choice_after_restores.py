@@ -15,6 +15,8 @@ from harness.restore_helpers import ask, deny, plan, refusal, small_cluster
 from harness.small_disk import small_disk
 from harness.written_volume import revision_of
 
+pytestmark = pytest.mark.slow
+
 NO_STATE_STORE = {"STATE_STORE": ""}
 
 

@@ -7,7 +7,6 @@ import re
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.cases import cases
 from harness.command import CTRL_C, QUESTION
 from harness.invariants import UNUSED, assert_runs_on, event_to_apply, run_commands, volumes_of
 from harness.lambda_runtime import FunctionError
@@ -226,7 +225,7 @@ def test_list_says_if_it_has_not_searched_the_backups_of_kops(aws, cluster):
     assert re.search("weren't searched.*--state", aws.command("list", NAME, "--local").stdout)
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, 16)))
+@pytest.mark.parametrize("seed", range(16))
 def test_the_stack_and_a_laptop_restore_at_the_same_time(aws, cluster, seed):
     """They don't share a record, and people kill and cancel both."""
     chance = random.Random(seed)

@@ -7,6 +7,8 @@ import pytest
 from harness.aws import SCHEDULED_EVENT
 from harness.restore_helpers import ask, calls_of, plan, refusal, small_cluster
 
+pytestmark = pytest.mark.slow
+
 PAGE = 20
 
 

@@ -16,6 +16,8 @@ from harness.invariants import assert_runs_on, volumes_of
 from harness.restore_helpers import apply, begin, operations, plan, refusal, status_of
 from harness.small_disk import small_disk
 
+pytestmark = pytest.mark.slow
+
 MEBIBYTES = 10
 
 

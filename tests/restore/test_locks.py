@@ -248,6 +248,7 @@ def test_the_plan_for_an_existing_policy_says_that_locks_will_begin(aws):
 
 
 @pytest.mark.parametrize("action", ["ec2:LockSnapshot", "ec2:DescribeLockedSnapshots"])
+@pytest.mark.slow
 def test_a_failed_lock_is_a_warning_and_stops_nothing(aws, action):
     cluster = managed_cluster(aws, DRILL_INTERVAL_DAYS="7")
     refusal = deny(aws, action)

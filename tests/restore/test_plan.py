@@ -217,6 +217,7 @@ def test_nodes_that_the_backup_does_not_know_are_counted_unless_it_is_encrypted(
     assert not re.search("All other nodes|newer nodes|volume created", text)
 
 
+@pytest.mark.slow
 def test_records_fit_into_the_table_with_5000_nodes_and_10000_volumes(aws, tmp_path, monkeypatch):
     """All nodes were replaced, and all volumes have changed. Their names are as long as Kubernetes allows."""
     require("etcd")

@@ -143,6 +143,7 @@ def flip_a_bit(log):
     ],
     ids=["damaged", "purged", "restored"],
 )
+@pytest.mark.slow
 def test_without_a_proven_replay_the_backup_before_is_used(aws, tmp_path, later, reason):
     cluster = shop(aws, with_later=False)
     broken = snapshot_of(aws, cluster, later(tmp_path), aws.now)

@@ -13,7 +13,6 @@ from itertools import pairwise
 
 import pytest
 
-from harness.cases import cases
 from harness.copies import Backups, Data
 from harness.fleet import kops_fleets
 from harness.images import database_in, put_on, replaced_image
@@ -21,6 +20,8 @@ from harness.invariants import assert_runs_on, event_to_apply, run_commands, vol
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import plan
 from harness.written_volume import revision_of
+
+pytestmark = pytest.mark.slow
 
 SCENARIOS = int(os.environ.get("SCENARIOS", "0"))
 FLEETS = kops_fleets() if SCENARIOS else kops_fleets()[::16]
@@ -191,7 +192,7 @@ class Scenario:
         return {"action": "plan"} | ({"backup": options["--backup"]} if "--backup" in options else {})
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, SCENARIOS or 8)))
+@pytest.mark.parametrize("seed", range(SCENARIOS or 8))
 def test_a_random_scenario(aws, restore_rules, seed):
     aws.take_usual_time()
     scenario = Scenario(aws, restore_rules, seed)
@@ -264,7 +265,7 @@ class Days:
         assert "You asked for" in answer["summary"] or any("log" in warning for warning in answer["warnings"])
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, SCENARIOS or 6)))
+@pytest.mark.parametrize("seed", range(SCENARIOS or 6))
 def test_random_days_with_restores_and_losses_lead_to_the_newest_data(aws, tmp_path, seed):
     days = Days(aws, tmp_path, seed)
     days.work(["snapshots"])

@@ -5,7 +5,6 @@ import re
 
 import pytest
 
-from harness.cases import cases
 from harness.invariants import assert_runs_on, run_commands, volumes_of
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.restore_helpers import apply, calls_of, changes, plan, refusal, small_cluster
@@ -105,7 +104,7 @@ def test_a_plan_asks_for_the_tags_that_a_drill_never_changes(aws, action, limit)
     assert action in refusal(plan, aws, cluster).message
 
 
-@pytest.mark.parametrize("seed", cases([0], range(1, 16)))
+@pytest.mark.parametrize("seed", range(16))
 def test_no_restore_is_denied_after_it_has_begun(aws, restore_rules, seed):
     dice = random.Random(seed)
 

@@ -39,7 +39,7 @@ def is_backup_read(call):
     return call.operation == "GetObject" and call.parameters["Key"].endswith("etcd.backup.gz")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 def test_three_days_pass_at_each_step(aws, restore_rules, part):
     """The laptop sleeps before and after each change, and during each look at the cluster.

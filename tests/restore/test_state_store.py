@@ -143,6 +143,7 @@ def test_kops_is_only_advised_when_it_can_empty_no_etcd_cluster(aws, cluster):
     assert kops.search(aws.invoke("audit", {}, settings=SETTINGS)["text"])
 
 
+@pytest.mark.slow
 def test_a_restore_goes_on_without_the_state_store_if_s3_keeps_failing(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     snapshots = cluster.back_up()

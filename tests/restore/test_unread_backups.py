@@ -70,6 +70,9 @@ def test_a_plan_waits_for_the_download(aws, cluster, how, seconds, has_snapshot)
 
 
 def test_a_plan_keeps_the_newest_backup_if_later_downloads_fail(aws, cluster):
+    """The search for a loss also reads the oldest backup."""
+    cluster.write_control_files("my-kops-state")
+    aws.advance(hours=2)
     cluster.back_up()
     newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
     aws.after_each_call.append(lambda call: f"{newest}/etcd.backup.gz" in str(call.parameters) and fail_downloads(aws))
@@ -99,7 +102,7 @@ def test_the_event_only_plans_while_the_newest_snapshot_is_denied(aws, cluster):
     assert restored(aws, cluster) == newest
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_event_restores_if_the_unread_backup_is_hardly_newer(aws, cluster):
     snapshot = cluster.back_up()["main/a"]
     lose_after_backup_of_kops(aws, cluster, minutes=14)
@@ -107,14 +110,14 @@ def test_the_event_restores_if_the_unread_backup_is_hardly_newer(aws, cluster):
     assert restored(aws, cluster) == snapshot
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_the_event_restores_if_the_newer_backup_is_damaged(aws, cluster):
     newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
     aws.boto("s3").put_object(**cluster.file_in(STORE, f"backups/etcd/main/{newest}/etcd.backup.gz"), Body=b"junk")
     assert restored(aws, cluster) != newest
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_yes_and_events_with_a_choice_go_on(aws, cluster):
     snapshot = cluster.back_up()["main/a"]
     lose_after_backup_of_kops(aws, cluster, minutes=45)

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
         {"control_plane_nodes": 1},
         pytest.param(
             {"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")},
-            marks=pytest.mark.exhaustive,
+            marks=pytest.mark.slow,
         ),
     ],
     ids=["three control-plane nodes", "one control-plane node", "five control-plane nodes"],
