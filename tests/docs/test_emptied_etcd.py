@@ -5,13 +5,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from harness.cases import cases
 from harness.images import emptied_image, put_on, uid_on, with_other_uid
 from harness.kubernetes import ApiServer
 from harness.programs import require
 from harness.shell import blocks, section
 from harness.stack import STORE, Stack
-
-pytestmark = pytest.mark.slow
 
 NAME = "k8s.mycompany.tld"
 ALERTS = "docs/runbooks/alerts.md"
@@ -70,6 +69,7 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
 
 
 @pytest.mark.parametrize("members", ["a", "abc"])
+@pytest.mark.slow
 def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members):
     aws.advance(hours=20)
     cluster = stack.add_cluster(control_plane_nodes=len(members))
@@ -87,7 +87,7 @@ def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members)
     assert [subject for subject in stack.run(minutes=45) if subject.startswith("RESOLVED")]
 
 
-@pytest.mark.parametrize("members", ["a", "abc"])
+@pytest.mark.parametrize("members", cases(["a"], ["abc"]))
 def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
     assert "may be only [a warning]" in told_after("etcd was emptied, and there is no state store")
     [words] = re.findall(r'\| "(.*?)", for the snapshots of most members', section(ALERTS, "not_restorable"))
@@ -106,6 +106,7 @@ def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
     assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done" and uids(aws, cluster) == before
 
 
+@pytest.mark.slow
 def test_deleted_keys_are_told_with_the_next_daily_check(aws, stack, tmp_path):
     assert told_after("all keys were deleted") == "up to a day, with the next daily check"
     cluster = stack.add_cluster()

@@ -12,6 +12,8 @@ USUAL_CASES = {
     # Restores
     "test_a_name_alone_brings_a_lost_cluster_back_without_a_schedule",
     "test_a_name_alone_only_plans_if_a_volume_of_main_is_left",
+    "test_blank_and_damaged_backups_are_passed_over",
+    "test_backups_after_etcd_lost_its_data_are_refused",
     "test_a_plan_is_outdated_after",
     "test_cancel_leaves_everything_as_it_was_before",
     "test_the_rollback_is_a_restore_of_the_replaced_data",
@@ -27,6 +29,7 @@ USUAL_CASES = {
     "test_a_loss_is_told_once_and_does_not_hide_the_next",
     "test_a_rebuilt_cluster_pages_once_and_is_ok_after_accept",
     "test_a_replica_that_falls_behind_is_told_once",
+    "test_a_state_store_that_is_denied_resolves_nothing",
     # The commands, also with a restore that is killed and resumed, and their output on the pages
     "test_cli.py",
     "test_output.py",
