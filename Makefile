@@ -35,8 +35,8 @@ demo playground picture: .venv/installed
 
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'
-test: ## Run the usual case of every feature
-test-all: ## Also run the long random and exhaustive tests
+test: ## Before a commit: the usual case of every feature, 7 to 10 minutes. While you edit: cargo test, 1 minute
+test-all: ## In CI: also the slow tests. With the build and lint, .ci/run takes 37 to 78 minutes
 test test-all: .venv/installed .venv-sam/installed
 	cargo build --locked --all-targets
 	cargo test --locked --quiet
