@@ -2,11 +2,14 @@
 
 import json
 from datetime import timedelta
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
-from harness.restore_helpers import apply, changes, deny, plan
+from harness.restore_helpers import apply, calls_of, changes, deny, plan
 
 STORE = "s3://my-kops-state"
 
@@ -25,12 +28,12 @@ def lose_after_backup_of_kops(aws, cluster, minutes):
     return newest
 
 
-def fail_downloads(aws, seconds=10**6):
+def fail_downloads(aws, seconds=10**6, file="etcd.backup.gz", hangs=False):
     until = aws.now + timedelta(seconds=seconds)
 
     def fail(call):
-        if call.operation == "GetObject" and "etcd.backup.gz" in str(call.parameters) and aws.now < until:
-            aws.fail("s3", "GetObject", code="ServiceUnavailable", status=503)
+        if call.operation == "GetObject" and file in str(call.parameters) and aws.now < until:
+            aws.fail("s3", "GetObject", code="ServiceUnavailable", status=503).hangs = hangs
 
     aws.before_each_call.append(fail)
 
@@ -67,6 +70,58 @@ def test_a_plan_waits_for_the_download(aws, cluster, how, seconds, has_snapshot)
     newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
     fail_downloads(aws, seconds)
     assert restored(aws, cluster, how) == newest
+
+
+# Each file, the backup, or its description.
+HANGING_FILES = cases([""], ["etcd.backup.gz", "_etcd_backup.meta"])
+
+
+@pytest.mark.parametrize("file", HANGING_FILES)
+def test_the_event_returns_a_plan_if_downloads_get_no_answer(aws, cluster, file):
+    snapshot = cluster.back_up()["main/a"]
+    lose_after_backup_of_kops(aws, cluster, minutes=45)
+    cluster.write_spec(STORE)
+    fail_downloads(aws, file=file, hangs=True)
+    planned = only_planned(aws, cluster)
+    assert planned["backup"]["id"] == snapshot and "no answer in time" in planned["text"]
+    assert restored(aws, cluster, "--yes") == snapshot
+
+
+@pytest.mark.parametrize("file", HANGING_FILES)
+def test_the_daily_run_locks_a_snapshot_if_downloads_get_no_answer(aws, cluster, file):
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    cluster.write_spec(STORE)
+    aws.invoke("converge", {})
+    aws.advance(hours=24)
+    cluster.back_up_by_kops(STORE)
+    fail_downloads(aws, file=file, hangs=True)
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert [call.parameters["LockDuration"] for call in calls_of(aws, "LockSnapshot")] == [7]
+
+
+@pytest.mark.parametrize("file", HANGING_FILES)
+def test_a_plan_outlasts_a_hang_of_two_minutes(aws, cluster, file):
+    cluster.back_up()
+    newest = lose_after_backup_of_kops(aws, cluster, minutes=45)
+    cluster.write_spec(STORE)
+    fail_downloads(aws, 120, file, hangs=True)
+    assert plan(aws, cluster)["backup"]["id"] == newest
+
+
+def test_a_backup_that_arrives_slowly_gets_through(aws, cluster):
+    def send_in_100_seconds(connection, answer):
+        size = len(answer) // 100 + 1
+        for second in range(100):
+            aws.clock.after(second, partial(connection.sendall, answer[second * size :][:size]))
+
+    def slow_down(call):
+        if f"{newest}/etcd.backup.gz" in str(call.parameters):
+            call.request.connection = SimpleNamespace(sendall=partial(send_in_100_seconds, call.request.connection))
+
+    newest, began = lose_after_backup_of_kops(aws, cluster, minutes=45), aws.now
+    aws.before_each_call.append(slow_down)
+    assert plan(aws, cluster)["backup"]["id"] == newest
+    assert aws.now - began > timedelta(seconds=90)
 
 
 def test_a_plan_keeps_the_newest_backup_if_later_downloads_fail(aws, cluster):

@@ -19,9 +19,9 @@ use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
 use tokio::time::timeout;
 
-use crate::Aws;
 use crate::ec2::timestamp;
 use crate::error::aws_error;
+use crate::{ATTEMPT_TIMEOUT, Aws};
 
 const LIST: &str = "s3:ListBucket";
 const GET: &str = "s3:GetObject";
@@ -148,7 +148,11 @@ async fn receive<T>(
 ) -> Result<T, AwsError> {
     let get = client(aws, location).get_object().bucket(&location.bucket).key(format!("{}{file}", location.prefix));
     let attempt = || async {
-        let mut body = get.clone().send().await.map_err(aws_error(GET))?.body;
+        // With the SDK's retries inside ours, Lambda would end the function before a plan turns to the snapshots. The
+        // body may take any time. Test: `test_the_event_returns_a_plan_if_downloads_get_no_answer`.
+        let answer = timeout(ATTEMPT_TIMEOUT, get.clone().send()).await;
+        let answer = answer.map_err(|_| AwsError::transient(GET, "no answer in time"))?;
+        let mut body = answer.map_err(aws_error(GET))?.body;
         let mut target = new_target();
         while let Some(bytes) = body.next().await {
             let bytes = bytes.map_err(|error| AwsError::transient(GET, error.to_string()))?;

@@ -52,6 +52,8 @@ class Fault:
     count: int
     error: AwsError | None
     in_dry_runs: bool = False
+    # AWS doesn't handle the call, and the connection stays open.
+    hangs: bool = False
     seen: int = 0
 
     def applies_to(self, call: Call) -> bool:
@@ -411,6 +413,8 @@ class EmulatedAws:
         if not function.is_running():
             return
         faults = [fault for fault in self._faults if fault.applies_to(call)]
+        if any(fault.hangs for fault in faults):
+            return
         errors = [fault.error for fault in faults if fault.error]
         permissions = self.permissions.get(function.name) or self.role_permissions.get(call.access_key_id)
         policies = {} if function.name in self.foreign_callers else self.foreign_buckets
