@@ -1,4 +1,7 @@
-"""Tests the findings about retention by age, and about snapshots that DLM doesn't delete."""
+"""Tests the findings about retention by age, about a full policy, and about snapshots that DLM doesn't delete."""
+
+import json
+import re
 
 import pytest
 
@@ -64,6 +67,25 @@ def test_an_age_that_is_too_short_warns_until_it_or_the_setting_is_changed(aws):
     set_daily_age(aws, "1 MONTHS")
     assert not aws.invoke("audit", {}, settings={"RETAIN_COUNT": "31"})["findings"]
     assert len(aws.invoke("audit", {}, settings={"RETAIN_COUNT": "32", "HOURLY_RETAIN_COUNT": "25"})["findings"]) == 2
+
+
+def test_each_way_out_of_a_full_policy_ends_its_warning(aws):
+    def lacking(schedules, **settings):
+        aws.boto("dlm").update_lifecycle_policy(
+            PolicyId=policy.id, PolicyDetails=policy.details | {"Schedules": schedules}
+        )
+        aws.invoke("converge", SCHEDULED_EVENT, settings=settings)
+        return re.findall(r'no room for the schedule "(\w+)', aws.invoke("audit", {}, settings=settings)["text"])
+
+    managed_cluster(aws)
+    [policy] = aws.policies.values()
+    theirs = [policy.details["Schedules"][0] | {"Name": name} for name in "ABCD"]
+    assert lacking(theirs) == ["Daily", "Hourly"]
+    assert json.loads(aws.command("audit", "--local", "--state", "none", "-o", "json").stdout)["findings"] == []
+    assert lacking(theirs[1:]) == ["Hourly"]
+    assert lacking(policy.details["Schedules"], HOURLY_RETAIN_COUNT="0") == []
+    assert lacking(policy.details["Schedules"][1:]) == []
+    assert found_after(aws, days=1) == []
 
 
 @pytest.mark.parametrize("daily_age", [None, "14 DAYS"])

@@ -131,6 +131,12 @@ def test_a_tag_that_hides_no_snapshot_is_not_blamed_for_a_missed_run(aws):
     } <= found
 
 
+def unlisted(aws, cluster):
+    listed = aws.command("list", NAME, "--all").stdout
+    own = [one.id for one in aws.ec2.snapshots.values() if one.volume_id == cluster.volumes["main/a"]]
+    return [id for id in own if id not in listed]
+
+
 @pytest.mark.parametrize("clusters", [[], [NAME]])
 def test_the_snapshots_of_a_policy_that_copied_no_tags_become_backups(aws, clusters):
     cluster = aws.cluster(NAME, control_plane_nodes=1)
@@ -142,15 +148,42 @@ def test_the_snapshots_of_a_policy_that_copied_no_tags_become_backups(aws, clust
     aws.invoke("converge", {})
     aws.advance(hours=3)
     ask(aws, cluster, "check")
-
-    def unlisted():
-        listed = aws.command("list", NAME, "--all").stdout
-        own = [one.id for one in aws.ec2.snapshots.values() if one.volume_id == cluster.volumes["main/a"]]
-        return [id for id in own if id not in listed]
-
-    assert len(unlisted()) == 3
+    assert len(unlisted(aws, cluster)) == 3
     assert {*audit_and_paste(aws, clusters=clusters)} == {"snapshot_tag_wrong"}
-    assert unlisted() == [] and audit_and_paste(aws, clusters=clusters) == []
+    assert unlisted(aws, cluster) == [] and audit_and_paste(aws, clusters=clusters) == []
+
+
+def test_the_snapshots_of_a_schedule_that_a_migration_has_renamed_become_backups(aws):
+    """The schedule is that of Terraform's own example."""
+    cluster = aws.cluster(NAME, control_plane_nodes=1)
+    policy = aws.policies[aws.invoke("converge", {}, settings={"HOURLY_RETAIN_COUNT": "0"})["policy_id"]]
+    policy.tags.clear()
+    [ours] = policy.details["Schedules"]
+    for name, days in [("2 weeks of daily snapshots", 14), (ours["Name"], 0)]:
+        details = policy.details | {"Schedules": [ours | {"Name": name, "CopyTags": False}]}
+        aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
+        aws.advance(days=days)
+    aws.plan_and_converge()
+    aws.advance(days=1)
+    ask(aws, cluster, "check")
+    assert len(unlisted(aws, cluster)) == 14
+    assert "Plan to delete" not in aws.command("prune", NAME, "--dry-run").stdout
+    assert {*audit_and_paste(aws)} == {"snapshot_tag_wrong"}
+    assert unlisted(aws, cluster) == [] and audit_and_paste(aws) == []
+    assert "Plan to delete" in aws.command("prune", NAME, "--dry-run").stdout
+
+
+def test_the_daily_snapshot_gets_its_tags_back_and_keeps_its_label(aws):
+    _, volume, _ = backed_up(aws, control_plane_nodes=1)
+    aws.advance(hours=21.5)
+    own = [one.id for one in aws.ec2.snapshots.values() if one.volume_id == volume]
+    [daily] = [id for id in own if "Daily" in aws.ec2.tags[id]["aws:dlm:lifecycle-schedule-name"]]
+    spoil(aws, daily, "Name", "before the upgrade")
+    right = tags_of(aws, *own)
+    spoil(aws, daily, "SnapshotCreator", None)
+    spoil(aws, daily, "k8s.io/role/master", "0")
+    assert audit_and_paste(aws) == ["snapshot_tag_wrong"]
+    assert audit_and_paste(aws) == [] and tags_of(aws, *own) == right
 
 
 def test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded(aws):

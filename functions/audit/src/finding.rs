@@ -54,7 +54,7 @@ pub enum Kind {
     PolicyMissing,
     /// A restore isn't done after 30 minutes, or has left the cluster down.
     RestoreUnfinished,
-    /// converge waits for consent to manage or change the DLM policy, or its age is too short, or there are several.
+    /// The DLM policy waits for consent, has too short an age or no room for our schedules, or there are several.
     PolicyUnmanaged,
     /// The running etcd has a problem.
     EtcdWarning,

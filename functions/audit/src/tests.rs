@@ -64,6 +64,7 @@ fn healthy(members: &str) -> Account {
         role_arn: String::new(),
         tags: Tags::from([(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned())]),
         details: PolicyDetails::builder()
+            .target_tags(Tag::builder().key(ROLE_MASTER).value("1").build())
             .schedules(schedule(SCHEDULE_NAME, 24, "06:00", 14))
             .schedules(schedule(HOURLY_SCHEDULE_NAME, 1, "06:30", 24))
             .build(),
@@ -426,12 +427,12 @@ fn wrong_policies_and_restores() {
     assert_snapshot!(found(|account| account.policies.ours.push(account.policies.ours[0].clone())), @"policy_unmanaged");
     let denied = AwsError { code: Some("AccessDenied".into()), ..AwsError::permanent("dlm:GetLifecyclePolicy", "") };
     assert_snapshot!(found(|account| account.dlm_failure = Some(denied)), @"policy_unmanaged");
-    // Until it is adopted, only a gap of 48 hours matters.
+    // Until it is adopted, a missed run matters, but tags don't.
     assert_snapshot!(found(|account| {
         account.policies.ours[0].tags.clear();
         remove_since(account, "vol", "21T12:00");
         tag_snapshots(account, "01T00:00", "SnapshotCreator", None);
-    }), @"policy_unmanaged");
+    }), @"snapshot_missing, policy_unmanaged");
 
     let restore = |stage: Stage, at: &str| found(|account| restored(account, &[(stage, at)]));
     assert_snapshot!(restore(Stage::StartingEtcd, "22T07:00"), @"restore_unfinished");
@@ -442,13 +443,72 @@ fn wrong_policies_and_restores() {
     assert_snapshot!(restore(Stage::CreatingVolumes, "22T05:30"), @"");
 }
 
+fn schedules(account: &mut Account) -> &mut Vec<Schedule> {
+    account.policies.ours[0].details.schedules.as_mut().unwrap()
+}
+
+#[test]
+fn a_missed_run_of_a_policy_that_is_not_adopted() {
+    let pages = |since: &str, change: Damage| {
+        let found = found(|account| {
+            account.policies.ours[0].tags.clear();
+            remove_since(account, "vol", since);
+            change(account);
+        });
+        found.contains("snapshot_missing")
+    };
+    assert!(pages("22T06:00", |_| {}));
+    assert!(pages("22T06:00", |account| account.policies.ours[0].modified = time("22T04:59")));
+    // With these, only a gap of 48 hours matters.
+    let changes: [Damage; 4] = [
+        |account| account.policies.ours[0].modified = time("22T05:00"),
+        |account| schedules(account)[0].name = Some("Nightly".to_owned()),
+        |account| schedules(account)[0].create_rule.as_mut().unwrap().times = None,
+        |account| account.policies.ours[0].details.target_tags.as_mut().unwrap()[0].key = Some("other".to_owned()),
+    ];
+    for change in changes {
+        assert_eq!((pages("21T07:00", change), pages("21T06:00", change)), (false, true));
+    }
+    // An adopted policy is only excused by a change after the run.
+    assert_snapshot!(found(|account| {
+        account.policies.ours[0].modified = time("22T05:59");
+        remove_since(account, "vol", "22T06:00");
+    }), @"snapshot_missing");
+}
+
+#[test]
+fn a_policy_without_room_for_our_schedules() {
+    let with = |ours: usize, all: usize, change: Damage| {
+        text("a", |account| {
+            schedules(account).truncate(ours);
+            schedules(account).resize(all, Schedule::builder().name("Theirs").build());
+            change(account);
+        })
+    };
+    assert_snapshot!(with(0, 4, |_| {}), @r#"
+    WARNING  policy_unmanaged
+    The DLM policy policy-1 has no room for the schedule "Daily 2 week etcd snapshots", so DLM doesn't run it.
+    Remove a schedule that you don't need. prune can then delete its snapshots.
+    More: etcd-backup explain policy_unmanaged
+
+    WARNING  policy_unmanaged
+    The DLM policy policy-1 has no room for the schedule "Hourly etcd snapshots", so DLM doesn't run it.
+    Remove a schedule that you don't need. prune can then delete its snapshots.
+    If you need no hourly snapshots, set the stack's parameter HourlyRetainCount to 0 instead.
+    More: etcd-backup explain policy_unmanaged
+    "#);
+    assert_eq!(with(1, 4, |_| {}).matches("no room").count(), 1);
+    assert_snapshot!(with(2, 4, |_| {}), @"");
+    assert_snapshot!(with(1, 3, |_| {}), @"");
+    assert!(!with(0, 4, |account| account.policies.ours[0].tags.clear()).contains("no room"));
+}
+
 /// Somebody else's policy takes snapshots of all etcd volumes, and ours has failed.
 #[test]
 fn another_policy_is_enough_if_there_are_volumes() {
     let with_other = |account: &mut Account| {
         let mut other = account.policies.ours[0].clone();
         other.tags.clear();
-        other.details.target_tags = Some(vec![Tag::builder().key(ROLE_MASTER).value("1").build()]);
         account.policies.others.push(other);
         account.policies.ours[0].state = "ERROR".to_owned();
     };
@@ -862,7 +922,7 @@ fn retention_by_age() {
     ] {
         let found = found(|account| {
             let rule = RetainRule::builder().interval(number).interval_unit(unit.into()).build();
-            account.policies.ours[0].details.schedules.as_mut().unwrap()[0].retain_rule = Some(rule);
+            schedules(account)[0].retain_rule = Some(rule);
             account.snapshots.retain(|one| one.started != time(&format!("{day}T06:00")));
         });
         assert_eq!(found, expected, "{number} {unit} {day}");
@@ -887,7 +947,7 @@ fn snapshots_that_pile_up() {
     assert_snapshot!(with(25, |a| retag(a.snapshots.last_mut().unwrap(), &format!("{DLM_POLICY}=policy-deleted"))), @"");
     assert_snapshot!(with(25, |a| a.locks_failure = Some(AwsError::permanent("ec2:DescribeLockedSnapshots", "no"))), @"");
     assert_snapshot!(with(25, |a| a.policies.ours[0].tags.clear()), @"policy_unmanaged");
-    assert_snapshot!(with(0, |a| a.policies.ours[0].details.schedules.as_mut().unwrap().truncate(1)), @"");
+    assert_snapshot!(with(0, |a| schedules(a).truncate(1)), @"");
     assert!(!with(25, |a| lose(a, &["vol-main-b", "vol-main-c"])).contains("retention_wrong"));
 }
 
@@ -962,7 +1022,8 @@ fn tags_of_older_snapshots() {
         // It finds these.
         ("KubernetesCluster Name k8s.io/role/master", Some("KubernetesCluster and Name and k8s.io/role/master")),
         ("KubernetesCluster Name=keep", Some(CLUSTER)),
-        ("Name=keep k8s.io/role/master=0 SnapshotCreator", None),
+        ("Name=keep k8s.io/role/master=0 SnapshotCreator", Some(ROLE_MASTER)),
+        ("Name=keep SnapshotCreator", None),
         ("k8s.io/etcd/main=b/a,b,c", None),
         ("k8s.io/etcd/main k8s.io/etcd/events=a/a,b,c", None),
     ] {
@@ -971,6 +1032,46 @@ fn tags_of_older_snapshots() {
         let expected = corrected.map(|keys| format!("The tag {keys} is missing or wrong on these snapshots: {place}."));
         let messages = audit.findings.iter().map(|finding| finding.message.to_string());
         assert_eq!(Vec::from_iter(messages), Vec::from_iter(expected), "{changes}");
+    }
+}
+
+/// The keys of the tags that the findings correct after a change of a healthy cluster.
+fn corrected_keys(change: impl FnOnce(&mut Account)) -> String {
+    audit_after(change).findings.into_iter().map(|finding| finding.cause.unwrap()).collect()
+}
+
+#[test]
+fn tags_of_the_newest_daily_snapshot_if_an_hourly_one_is_newer() {
+    // The changes of its tags, and the last change of the policy.
+    for (changes, modified, expected) in [
+        ("SnapshotCreator", "01T00:00", "SnapshotCreator"),
+        ("SnapshotCreator=me Name=keep", "01T00:00", "SnapshotCreator"),
+        ("SnapshotCreator", "22T06:01", ""),
+        ("Name=keep", "01T00:00", ""),
+        ("k8s.io/etcd/main=b/a,b,c", "01T00:00", ""),
+    ] {
+        let keys = corrected_keys(|account| {
+            retag(snapshot_of(account, "snap-main-a-22-06-00"), changes);
+            account.policies.ours[0].modified = time(modified);
+        });
+        assert_eq!(keys, expected, "{changes} {modified}");
+    }
+}
+
+#[test]
+fn tags_of_snapshots_from_other_schedules() {
+    for (schedule, changes, expected) in [
+        ("Renamed", "k8s.io/etcd/main Name SnapshotCreator", "Name k8s.io/etcd/main"),
+        ("Renamed", "Name k8s.io/role/master=0 SnapshotCreator", ""),
+        ("Monthly", "k8s.io/etcd/main Name SnapshotCreator", ""),
+    ] {
+        let keys = corrected_keys(|account| {
+            schedules(account).push(Schedule::builder().name("Monthly").build());
+            let mut other = snapshot(&account.volumes[0], schedule, time("22T07:00"));
+            retag(&mut other, changes);
+            account.snapshots.push(other);
+        });
+        assert_eq!(keys, expected, "{schedule} {changes}");
     }
 }
 

@@ -5,7 +5,7 @@ use aws_sdk_dlm::types::{
     Schedule, Tag,
 };
 use etcd_backup_aws::dlm::{may_shorten_retention, our_schedule, pairs};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SnapshotSchedule, TIME_FORMAT};
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULES_MAX, SnapshotSchedule, TIME_FORMAT};
 use etcd_backup_core::lock::LockMode;
 use etcd_backup_core::settings::Settings;
 use serde_json::{Value, json};
@@ -20,9 +20,6 @@ const DEFAULT_BOUNDARY: &str = "service-role/AWSDataLifecycleManagerServiceRole"
 
 /// The actions with which snapshots leave the Region or the account.
 const EXPORT_ACTIONS: [&str; 2] = ["ec2:CopySnapshot", "ec2:ModifySnapshotAttribute"];
-
-/// The largest number of schedules in a DLM policy.
-const SCHEDULES_MAX: usize = 4;
 
 /// The resources as they should be in AWS.
 #[derive(Debug)]

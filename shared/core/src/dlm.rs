@@ -16,6 +16,8 @@ pub const DLM_POLICY_DESCRIPTION: &str = "etcd data lifecycle policy";
 /// The name of the DLM policy's main schedule.
 pub const SCHEDULE_NAME: &str = "Daily 2 week etcd snapshots";
 pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
+/// The largest number of schedules in a DLM policy.
+pub const SCHEDULES_MAX: usize = 4;
 
 /// DLM starts the snapshots of a run within this time.
 pub const STARTED_WITHIN: SignedDuration = SignedDuration::from_hours(1);

@@ -1,8 +1,8 @@
 //! The rules about the DLM policy.
 
-use etcd_backup_aws::dlm::{ENABLED, ERROR, Policy};
+use etcd_backup_aws::dlm::{ENABLED, ERROR, Policy, our_schedule};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt};
 use etcd_backup_core::format::{sanitize, short_list, utc};
 
 use super::snapshots::lacks_snapshot;
@@ -131,6 +131,24 @@ pub fn age_too_short(context: &Context) -> Vec<Finding> {
         );
         let next_step = "converge doesn't change a retention by age. Raise it in the DLM policy, or lower the setting.";
         Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(format!("{name} {age}")))
+    });
+    findings.collect()
+}
+
+/// converge adds a missing schedule within an hour, unless the policy is full. No other rule checks a missing one.
+pub fn no_room_for_schedule(context: &Context) -> Vec<Finding> {
+    // Without a stack, the settings are only the defaults.
+    let policy = context.account.adopted_policy().filter(|_| !context.settings.is_local());
+    let Some(Policy { id, details, .. }) = policy.filter(|one| one.details.schedules().len() >= SCHEDULES_MAX) else {
+        return Vec::new();
+    };
+    let wanted = context.settings.schedules().map(|schedule| schedule.name);
+    let findings = wanted.filter(|name| our_schedule(details.schedules(), name).is_none()).map(|name| {
+        let message = format!("The DLM policy {id} has no room for the schedule \"{name}\", so DLM doesn't run it.");
+        let switch_off = "If you need no hourly snapshots, set the stack's parameter HourlyRetainCount to 0 instead.";
+        let next_step = advice!("Remove a schedule that you don't need. prune can then delete its snapshots.")
+            .then((name == HOURLY_SCHEDULE_NAME).then_some(switch_off));
+        Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(name)
     });
     findings.collect()
 }

@@ -1,8 +1,8 @@
 //! The rules about snapshots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::dlm::{our_schedule, pairs};
+use etcd_backup_aws::dlm::{Policy, our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner, parse_members};
@@ -83,11 +83,22 @@ fn is_explained(context: &Context, cluster: &AuditedCluster, volumes: &[&Volume]
     let run = context.due_run;
     let policy = context.account.policy();
     let last_change = context.last_change(cluster, volumes.iter().copied());
-    // A new schedule may have its first run a day later. A policy that isn't ours may have another schedule.
     let has_other_schedule = context.account.other_policy().is_some()
-        || policy.is_some_and(|policy| policy.modified > run || !policy.is_adopted());
+        || policy.is_some_and(|policy| !has_scheduled_due_run(context, policy, volumes[0]));
     let gap = context.now.duration_since(latest.unwrap_or(last_change));
     last_change > run || has_other_schedule && gap <= GAP_AFTER_POLICY_CHANGE
+}
+
+/// Whether the DLM policy is known to have scheduled the due run for a volume. After a change, it may skip a day.
+fn has_scheduled_due_run(context: &Context, policy: &Policy, volume: &Volume) -> bool {
+    if policy.is_adopted() {
+        return policy.modified <= context.due_run;
+    }
+    // Before its adoption, another schedule or a second policy may take the volume's snapshots at another time of day.
+    // Test: `a_missed_run_of_a_policy_that_is_not_adopted`.
+    context.schedules.contains(&context.daily)
+        && policy.targets(&volume.tags)
+        && context.daily.first_run_after(policy.modified) <= context.due_run
 }
 
 /// Whether another finding says why a volume has no new snapshot.
@@ -199,7 +210,7 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
     findings
 }
 
-/// Checks the snapshots that our schedules took of each volume. Other schedules may add other tags.
+/// Checks the tags of the snapshots that our DLM policy took of each volume.
 ///
 /// The snapshots of a cluster that need the same tags have one finding.
 pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
@@ -231,7 +242,10 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// A volume's snapshots from our schedules whose tags should be corrected, newest first, and the right values.
+/// A volume's snapshots whose tags should be corrected, newest first, and the right values.
+///
+/// Other people's schedules may add other tags. So their snapshots only count if no restore finds them and the schedule
+/// is gone, as when a migration has renamed it. Test: `tags_of_snapshots_from_other_schedules`.
 fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a Snapshot, Tags)> {
     let Some(policy) = context.account.adopted_policy() else {
         return Vec::new();
@@ -241,20 +255,24 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
         return Vec::new();
     }
     let is_ours = |one: &Snapshot| context.schedules.iter().any(|schedule| one.schedule() == Some(schedule.name));
-    let ours = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_ours(one));
+    let is_gone = |schedule: &str| our_schedule(policy.details.schedules(), schedule).is_none();
+    let is_checked = |one: &Snapshot| is_ours(one) || (one.schedule().is_some_and(is_gone) && !is_found(one));
+    let checked = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_checked(one));
+    let mut seen_schedules = BTreeSet::new();
     let mut corrections = Vec::new();
-    for (index, &snapshot) in ours.sorted_by_key(|one| one.started).rev().enumerate() {
+    for (index, &snapshot) in checked.sorted_by_key(|one| one.started).rev().enumerate() {
         let (is_newest, is_found) = (index == 0, is_found(snapshot));
+        let is_newest_of_schedule = seen_schedules.insert(snapshot.schedule());
         if !is_found && may_have_been_unused(context, volume, snapshot.started) {
             continue;
         }
         let mut right = tags_to_copy(volume, snapshot);
         if is_found && !is_newest {
-            // Only add what is missing, so that it keeps its member, and a `Name` such as "before the upgrade".
-            right.retain(|key, _| !key.starts_with(ETCD) && !snapshot.tags.contains_key(key));
+            // It keeps its member, and a `Name` such as "before the upgrade". The role tag is never such a label.
+            right.retain(|key, _| key == ROLE_MASTER || (!key.starts_with(ETCD) && !snapshot.tags.contains_key(key)));
         }
         // The setting may have had other tags when an earlier snapshot was taken.
-        if is_newest && policy.modified <= snapshot.started {
+        if is_ours(snapshot) && is_newest_of_schedule && policy.modified <= snapshot.started {
             let added = context.settings.tags_to_add.iter();
             right.extend(added.filter(|(key, value)| snapshot.tags.get(key) != Some(value)).cloned());
         }
