@@ -295,7 +295,7 @@ def test_a_scheduled_run_publishes_what_it_changed(aws):
     [message] = aws.messages
     assert message["subject"] == "WARNING: etcd backup settings were changed in eu-west-2, account 123456789012"
     assert "retain_rule.count: 1 → 14" in message["message"]
-    assert "explain settings" in message["message"]
+    assert "converge has made the changes above." in message["message"] and "explain settings" in message["message"]
     aws.invoke("converge", SCHEDULE)
     assert len(aws.messages) == 1
 
@@ -308,6 +308,21 @@ def test_the_topic_hears_that_a_deleted_policy_was_created_again(aws):
     [message] = aws.messages
     assert message["subject"].startswith("A DLM policy for etcd snapshots was created")
     assert only_policy(aws).id in message["message"] and "monthly" in message["message"]
+
+
+@pytest.mark.parametrize("resource", ["iam-attachment", "iam-role", "iam-policy"])
+def test_the_topic_hears_that_a_deleted_part_of_the_role_was_created_again(aws, resource):
+    aws.invoke("converge", {})
+    iam = aws.boto("iam")
+    iam.detach_role_policy(RoleName="dlm-lifecycle-role", PolicyArn=IAM_POLICY_ARN)
+    if resource == "iam-role":
+        iam.delete_role(RoleName="dlm-lifecycle-role")
+    if resource == "iam-policy":
+        iam.delete_policy(PolicyArn=IAM_POLICY_ARN)
+    for _ in range(2):
+        aws.invoke("converge", SCHEDULE)
+    [message] = aws.messages
+    assert message["subject"].startswith("WARNING: etcd backup settings") and f"create {resource}" in message["message"]
 
 
 def test_the_topic_hears_which_policies_converge_has_looked_for(aws):
@@ -327,7 +342,7 @@ def test_there_is_no_warning_in_the_second_region_of_an_account(aws, monkeypatch
     answer = aws.invoke("converge", SCHEDULE, settings={"AWS_REGION": aws.region})
     assert changes(answer) == ["create dlm-policy"]
     assert aws.calls[-1].region == "eu-west-1"
-    assert all(message["subject"].startswith("A DLM policy") for message in aws.messages)
+    assert [message["subject"].startswith("A DLM policy") for message in aws.messages] == [True, True]
 
 
 def test_a_policy_that_keeps_snapshots_by_age_is_repaired(aws):
@@ -382,6 +397,7 @@ def test_a_policy_in_error_is_enabled_and_published(aws):
     assert message["subject"] == "CRITICAL: DLM stopped taking etcd snapshots in eu-west-2, account 123456789012"
     assert "DLM had stopped the policy" in message["message"] and "Role not found" in message["message"]
     assert json.loads(run_commands(aws, message["message"]))["Policy"]["State"] == "ENABLED"
+    assert "The policy is enabled again." in message["message"]
 
     # An alarm reports failed runs. An alert for each of them would come three times an hour.
     aws.fail("dlm", "UpdateLifecyclePolicy", count=100, code="AccessDeniedException", status=403)
@@ -397,6 +413,8 @@ def test_a_policy_in_error_is_enabled_and_published(aws):
     assert aws.invoke("converge", ours)["outcome"] == "drifted"
     assert policy.state == "ERROR"
     assert "state: ERROR → ENABLED" in aws.messages[1]["message"]
+    assert "so it hasn't enabled it." in aws.messages[1]["message"]
+    assert json.loads(run_commands(aws, aws.messages[1]["message"]))["Policy"]["State"] == "ERROR"
 
 
 def test_invalid_events_and_settings_are_refused(aws):
@@ -431,3 +449,19 @@ def test_the_role_of_other_volumes_need_not_be_taken_over(aws):
     aws.cluster(control_plane_nodes=1)
     aws.boto("iam").create_role(RoleName="dlm-lifecycle-role", AssumeRolePolicyDocument=TRUST)
     assert "RoleName" in aws.invoke("converge", {})["text"] and "RoleName" in aws.invoke("audit", {})["text"]
+
+
+def test_a_new_role_name_is_the_way_out_of_a_role_with_another_boundary(aws):
+    aws.invoke("converge", {})
+    iam, role = aws.boto("iam"), {"RoleName": "dlm-lifecycle-role"}
+    iam.put_role_permissions_boundary(**role, PermissionsBoundary=IAM_POLICY_ARN)
+    iam.update_assume_role_policy(**role, PolicyDocument=TRUST)
+    theirs = iam.get_role(**role)["Role"]
+    aws.advance(hours=23)  # the hour of the daily alerts
+    [warning] = aws.invoke("converge", SCHEDULE)["warnings"]
+    assert "RoleName a new name" in warning and not aws.messages
+
+    answer = aws.invoke("converge", SCHEDULE, settings={"ROLE_NAME": "etcd-snapshots"})
+    assert changes(answer) == ["create iam-role", "create iam-attachment", "update dlm-policy execution_role_arn"]
+    assert only_policy(aws).role_arn.endswith("/etcd-snapshots") and not answer["warnings"]
+    assert iam.get_role(**role)["Role"] == theirs

@@ -430,7 +430,7 @@ def test_converge_repairs_the_policy_whatever_boundary_the_role_has(aws, functio
 
     theirs = f"arn:aws:iam::{aws.account}:policy/team/boundary"
     iam.put_role_permissions_boundary(**role, PermissionsBoundary=theirs)
-    assert ("PermissionsBoundary" in plan_and_converge(converge)["text"]) == (boundary == "")
+    assert ("RoleName a new name" in plan_and_converge(converge)["text"]) == (boundary == "")
     assert iam.get_role(**role)["Role"]["PermissionsBoundary"]["PermissionsBoundaryArn"] == theirs
     assert converge.permissions.denied == []
 

@@ -17,8 +17,6 @@ use crate::response::{Outcome, Response};
 const DECIDE: &str = "Decide as described above. Until then, this alert comes once a day.";
 
 /// The alert about changes, because somebody may have reduced the number of snapshots by hand.
-///
-/// There is no alert if only missing things of IAM were created.
 pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
@@ -48,7 +46,7 @@ pub fn alert(
         None if response.outcome == Outcome::Changed && policy.is_none() => {
             return Some(policy_was_created(invocation, response));
         }
-        None if response.outcome != Outcome::Changed || response.only_creates() => {
+        None if response.outcome != Outcome::Changed => {
             // The audit reports what waits in the DLM policy, but it doesn't read IAM.
             let is_about_role =
                 policy.is_some_and(|ours| ours.is_adopted() && ours.awaiting_consent(settings).is_empty());
@@ -83,19 +81,23 @@ pub async fn announce_consent(aws: &Aws, settings: &Settings, invocation: &Invoc
 
 fn dlm_has_stopped(invocation: &Invocation, policy: &Policy, text: String) -> Alert {
     let get = invocation.shell.aws("dlm get-lifecycle-policy").option("--policy-id", &policy.id);
+    let next_step = if policy.is_adopted() {
+        advice!("The policy is enabled again. After DLM's next run, check that it still is:")
+    } else {
+        advice!(
+            "converge doesn't manage this policy, so it hasn't enabled it. Solve the cause, and enable the policy. \
+             This shows its state:"
+        )
+    };
     Alert {
         subject: invocation.subject("CRITICAL: DLM stopped taking etcd snapshots"),
         text,
-        next_steps: vec![
-            advice!("converge has enabled the policy again. After DLM's next run, check that it still is:")
-                .command(get)
-                .topic("policy_missing"),
-        ],
+        next_steps: vec![next_step.command(get).topic("policy_missing")],
     }
 }
 
 fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
-    let next_step = "converge has set the values from the stack's parameters. To keep other values, set them there.";
+    let next_step = "converge has made the changes above. To keep other values, set them in the stack's parameters.";
     Alert {
         subject: invocation.subject("WARNING: etcd backup settings were changed"),
         text,

@@ -97,7 +97,7 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
         all_changes.retain(|change| !is_of_role(change));
         let warning = advice!(
             "The role {} isn't as DLM needs it, but converge may not change a role with another permissions boundary. \
-             Set the stack's parameter PermissionsBoundary to that boundary.",
+             Give the stack's parameter RoleName a new name, and converge creates a role of its own.",
             settings.role_name
         )
         .topic("security");

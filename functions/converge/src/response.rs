@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::actual::Actual;
 use crate::decide::{Action, Decision, Event, Ownership};
 use crate::desired::Desired;
-use crate::differences::{Operation, ResourceChange};
+use crate::differences::ResourceChange;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
@@ -45,11 +45,6 @@ pub enum Outcome {
 }
 
 impl Response {
-    /// Whether everything that was changed was missing before.
-    pub(crate) fn only_creates(&self) -> bool {
-        self.changes.iter().all(|change| change.operation == Operation::Create)
-    }
-
     /// Whether nothing was changed, or only the state of the DLM policy.
     pub(crate) fn only_enables(&self) -> bool {
         self.changes.iter().all(|change| matches!(&change.differences[..], [only] if only.field == "state"))
