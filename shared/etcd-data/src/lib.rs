@@ -7,8 +7,9 @@
 //! | [`history`] | replays the write-ahead log (WAL) onto a database, and gives the state at each revision |
 //! | [`member`] | writes the volume of a new member |
 //!
-//! Damaged input can't cause a panic, and takes neither much memory nor much time. Data in an unknown format is
-//! [`ReadError::Unsupported`], never [`ReadError::Damaged`]. Errors never have keys or values.
+//! Damaged input can't cause a panic, and takes neither much memory nor much time. The exception is a replay: its memory
+//! grows with the log, so a crafted log can take gigabytes. Data in an unknown format is [`ReadError::Unsupported`],
+//! never [`ReadError::Damaged`]. Errors never have keys or values.
 //!
 //! # Example
 //!
