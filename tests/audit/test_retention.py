@@ -1,6 +1,5 @@
 """Tests the findings about retention by age, about a full policy, and about snapshots that DLM doesn't delete."""
 
-import json
 import re
 
 import pytest
@@ -71,6 +70,7 @@ def test_an_age_that_is_too_short_warns_until_it_or_the_setting_is_changed(aws):
 
 def test_each_way_out_of_a_full_policy_ends_its_warning(aws):
     def lacking(schedules, **settings):
+        aws.advance(hours=1)
         aws.boto("dlm").update_lifecycle_policy(
             PolicyId=policy.id, PolicyDetails=policy.details | {"Schedules": schedules}
         )
@@ -79,9 +79,10 @@ def test_each_way_out_of_a_full_policy_ends_its_warning(aws):
 
     managed_cluster(aws)
     [policy] = aws.policies.values()
+    aws.advance(hours=1)
     theirs = [policy.details["Schedules"][0] | {"Name": name} for name in "ABCD"]
     assert lacking(theirs) == ["Daily", "Hourly"]
-    assert json.loads(aws.command("audit", "--local", "--state", "none", "-o", "json").stdout)["findings"] == []
+    assert aws.command("audit", "--local", "--state", "none").stdout.startswith("OK")
     assert lacking(theirs[1:]) == ["Hourly"]
     assert lacking(policy.details["Schedules"], HOURLY_RETAIN_COUNT="0") == []
     assert lacking(policy.details["Schedules"][1:]) == []

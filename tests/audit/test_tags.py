@@ -161,6 +161,7 @@ def test_the_snapshots_of_a_schedule_that_a_migration_has_renamed_become_backups
     [ours] = policy.details["Schedules"]
     for name, days in [("2 weeks of daily snapshots", 14), (ours["Name"], 0)]:
         details = policy.details | {"Schedules": [ours | {"Name": name, "CopyTags": False}]}
+        aws.advance(seconds=1)
         aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
         aws.advance(days=days)
     aws.plan_and_converge()

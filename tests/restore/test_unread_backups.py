@@ -84,6 +84,14 @@ def test_the_event_returns_a_plan_if_downloads_get_no_answer(aws, cluster, file)
     fail_downloads(aws, file=file, hangs=True)
     planned = only_planned(aws, cluster)
     assert planned["backup"]["id"] == snapshot and "no answer in time" in planned["text"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", HANGING_FILES)
+def test_yes_restores_the_snapshot_if_downloads_get_no_answer(aws, cluster, file):
+    snapshot = cluster.back_up()["main/a"]
+    lose_after_backup_of_kops(aws, cluster, minutes=45)
+    fail_downloads(aws, file=file, hangs=True)
     assert restored(aws, cluster, "--yes") == snapshot
 
 
