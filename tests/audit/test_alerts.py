@@ -106,11 +106,12 @@ def test_an_emptied_etcd_is_not_resolved_by_time(aws, stack, cluster):
 
 def test_a_change_of_the_policy_does_not_resolve_lost_snapshots(aws, stack, cluster):
     aws.advance(days=3)
-    for snapshot in [one for one in aws.ec2.snapshots.values() if one.start_time.day == 23]:
+    for snapshot in [one for one in aws.ec2.snapshots.values() if f"{one.start_time:%d %H}" == "24 06"]:
         aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
     assert stack.run(minutes=30) == [f"WARNING: retention wrong for {NAME}"]
     aws.settings["RETAIN_COUNT"] = "20"
-    assert not any("RESOLVED" in subject for subject in stack.run(minutes=75))
+    assert stack.run(minutes=75) == ["WARNING: etcd backup settings were changed"]
+    assert "lacks the snapshots of 1 of the last 3 daily runs" in stack.text
 
 
 def test_a_daily_check_that_aws_has_refused_is_repeated(aws, stack):

@@ -61,9 +61,10 @@ class Aws(EmulatedAws):
         return self.invoke_in_background(name, event, **options).result()
 
     def invoke_in_background(
-        self, name: str, event: Any, settings: dict[str, str] | None = None, timeout_seconds: float = 900
+        self, name: str, event: Any, settings: dict[str, str] | None = None, timeout_seconds: float | None = None
     ) -> Invocation:
         function = self._function(name.partition(":")[0], {**self.default_settings(), **(settings or {})})
+        timeout_seconds = timeout_seconds or template.function_properties(function.name)["Timeout"]
         return function.invoke(event, timeout_seconds, invoked_as=name)
 
     def invoke_for_caller(self, name: str, event: Any) -> Invocation:
@@ -153,7 +154,7 @@ class Aws(EmulatedAws):
         for function in started:
             if function.is_running() and not function.is_working() and function.settings == settings:
                 return function
-        started.append(Function(self, name, settings))
+        started.append(Function(self, name, template.program(name), settings))
         policies = template.policies(name, settings, region=self.region)
         self.role_permissions[started[-1].access_key_id] = read_policies(policies)
         return started[-1]

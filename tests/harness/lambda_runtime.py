@@ -139,7 +139,7 @@ class Process:
 class Function(Process):
     """A process that handles one invocation after the other, as in Lambda."""
 
-    def __init__(self, aws: EmulatedAws, name: str, settings: dict[str, str]) -> None:
+    def __init__(self, aws: EmulatedAws, name: str, program: str, settings: dict[str, str]) -> None:
         super().__init__(aws, name)
         self.settings = settings
         self._waiting_events: deque[Invocation] = deque()
@@ -148,7 +148,7 @@ class Function(Process):
         self._next: Request | None = None
         self._listener = aws.server.listen(self._serve)
         self._log = tempfile.TemporaryFile()
-        self._start([binary(name)], self._environment(), subprocess.DEVNULL, self._log, self._log)
+        self._start([binary(program)], self._environment(), subprocess.DEVNULL, self._log, self._log)
 
     def _environment(self) -> dict[str, str]:
         host, port = self._listener.getsockname()
@@ -162,7 +162,7 @@ class Function(Process):
             **self.settings,
         }
 
-    def invoke(self, event: Any, timeout_seconds: float = 900, invoked_as: str = "") -> Invocation:
+    def invoke(self, event: Any, timeout_seconds: float, invoked_as: str = "") -> Invocation:
         """Starts an invocation. After the timeout, the process is killed, as in Lambda."""
         with self._aws.server.lock:
             invocation = Invocation(

@@ -63,7 +63,7 @@ class Stack:
                     cluster.back_up_by_kops(STORE)
             for function in only:
                 for expression, event in template.schedules(function):
-                    if _is_due(expression, minute):
+                    if is_due(expression, minute):
                         self._invoke(function, event or SCHEDULED_EVENT)
         return [message["subject"].partition(f" in {aws.region}")[0] for message in aws.messages[earlier:]]
 
@@ -91,7 +91,7 @@ def metric(aws: Aws, name: str, **dimensions: str) -> list[float]:
     ]
 
 
-def _is_due(expression: str, minute_of_day: int) -> bool:
+def is_due(expression: str, minute_of_day: int) -> bool:
     if rate := re.fullmatch(r"rate\((\d+) (minute|hour)s?\)", expression):
         return minute_of_day % (int(rate[1]) * (60 if rate[2] == "hour" else 1)) == 0
     minute, hour = re.fullmatch(r"cron\((\d+) (\d+) \* \* \? \*\)", expression).groups()

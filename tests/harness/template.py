@@ -1,4 +1,4 @@
-"""The IAM policies and the schedules of template.yaml, and the bucket of deployment/replica.yaml.
+"""The resources of template.yaml and of deployment/replica.yaml, which the emulated stack takes its values from.
 
 A stack in moto takes seconds, so this reads the file. deployment/test_template.py checks that both give the same.
 """
@@ -13,6 +13,7 @@ import yaml
 from harness.emulated_aws.aws import EmulatedAws
 from harness.lambda_runtime import ROOT
 
+REPLICA = "deployment/replica.yaml"
 _NO_VALUE = object()
 
 
@@ -37,7 +38,12 @@ def properties(resource: str) -> dict[str, Any]:
 
 
 def function_properties(function: str) -> dict[str, Any]:
-    return _template()["Globals"]["Function"] | properties(f"{function.title()}Function")
+    return _merged(_template()["Globals"]["Function"], properties(f"{function.title()}Function"))
+
+
+def program(function: str) -> str:
+    """The name of the binary that SAM builds for a function."""
+    return _template()["Resources"][f"{function.title()}Function"]["Metadata"]["BuildProperties"]["Binary"]
 
 
 def policies(
@@ -60,21 +66,71 @@ def tags_known_to_restore() -> set[str]:
     return {key.removeprefix("aws:ResourceTag/") for key in condition["Null"]}
 
 
+def triggers(function: dict[str, Any], type: str) -> list[dict[str, Any]]:
+    """The enabled event sources of a type, from the properties of a function."""
+    found = [event["Properties"] for event in function["Events"].values() if event["Type"] == type]
+    return [one for one in found if one.get("State", "ENABLED") == "ENABLED"]
+
+
 def schedules(function: str) -> list[tuple[str, Any]]:
-    """The expression and the event of each schedule of a function. The event is None if Scheduler makes it up."""
-    events = properties(f"{function.title()}Function")["Events"].values()
-    found = [event["Properties"] for event in events if event["Type"] == "ScheduleV2"]
+    """The expression and the event of each enabled schedule. The event is None if Scheduler makes it up."""
+    found = triggers(function_properties(function), "ScheduleV2")
     return [(_resolve(one["ScheduleExpression"], _values({})), json.loads(one.get("Input", "null"))) for one in found]
 
 
 def replica(parameters: dict[str, str]) -> dict[str, Any]:
     """The properties of the replica's bucket and of its policy, in a stack with these parameters."""
-    template, name = _template("deployment/replica.yaml"), parameters["BucketName"]
+    template = _template(REPLICA)
     for key, value in parameters.items():
         assert re.fullmatch(template["Parameters"][key].get("AllowedPattern", ".*"), value), value
-    values = {key: parameter.get("Default") for key, parameter in template["Parameters"].items()} | parameters
-    values |= {"AWS::Partition": "aws", "Bucket": name, "Bucket.Arn": f"arn:aws:s3:::{name}", "Arrivals": "topic"}
-    return {key: _resolve(template["Resources"][key]["Properties"], values) for key in ("Bucket", "BucketPolicy")}
+    return {key: Deployed(REPLICA, **parameters)[key] for key in ("Bucket", "BucketPolicy")}
+
+
+class Deployed:
+    """A template with these parameters, and with its conditions and references evaluated."""
+
+    def __init__(self, path: str = "template.yaml", **parameters: Any) -> None:
+        template = _template(path)
+        self.parameters = {key: one.get("Default", "none") for key, one in template["Parameters"].items()} | parameters
+        # What `!Ref` and `!GetAtt` return.
+        self.values = self.parameters | {key: value for key, value in _values({}).items() if key.startswith("AWS::")}
+        resources = self._existing(template["Resources"])
+        for id, resource in resources.items():
+            self.values |= self._references(id, resource)
+            if resource["Type"] == "AWS::Serverless::Function":
+                resources[id] = _merged({"Properties": template["Globals"]["Function"]}, resource)
+        self.resources = _resolve(resources, self.values)
+        outputs = self._existing(template["Outputs"])
+        self.outputs = {name: _resolve(output["Value"], self.values) for name, output in outputs.items()}
+
+    def __getitem__(self, id: str) -> dict[str, Any]:
+        return self.resources[id].get("Properties", {})
+
+    def of_type(self, type: str) -> dict[str, dict[str, Any]]:
+        """The properties of these resources, by their ARNs."""
+        return {self.values[f"{id}.Arn"]: self[id] for id, one in self.resources.items() if one["Type"] == type}
+
+    def _existing(self, section: dict[str, Any]) -> dict[str, Any]:
+        return {
+            id: one
+            for id, one in section.items()
+            if "Condition" not in one or _resolve({"!Condition": one["Condition"]}, self.values)
+        }
+
+    def _references(self, id: str, resource: dict[str, Any]) -> dict[str, str]:
+        _, service, kind = resource["Type"].split("::")
+        name = _resolve(resource.get("Properties", {}).get(f"{kind}Name", f"stack-{id}"), self.values)
+        place = f"{EmulatedAws.region}:{EmulatedAws.account}"
+        arns = {"Function": f"arn:aws:lambda:{place}:function:{name}", "Bucket": f"arn:aws:s3:::{name}"}
+        arn = arns.get(kind, f"arn:aws:{service.lower()}:{place}:{name}")
+        return {id: arn if kind == "Topic" else name, f"{id}.Arn": arn, f"{id}.{kind}Name": name}
+
+
+def _merged(general: Any, own: Any) -> Any:
+    """Merges maps as SAM does with `Globals`."""
+    if all(isinstance(one, dict) and not any(key.startswith("!") for key in one) for one in (general, own)):
+        return general | {key: _merged(general.get(key), value) for key, value in own.items()}
+    return own
 
 
 def _values(settings: dict[str, str], region: str = EmulatedAws.region) -> dict[str, Any]:
