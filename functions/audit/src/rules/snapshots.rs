@@ -83,13 +83,13 @@ fn is_explained(context: &Context, cluster: &AuditedCluster, volumes: &[&Volume]
     let run = context.due_run;
     let policy = context.account.policy();
     let last_change = context.last_change(cluster, volumes.iter().copied());
-    let has_other_schedule = context.account.other_policy().is_some()
+    let is_run_uncertain = context.account.other_policy().is_some()
         || policy.is_some_and(|policy| !has_scheduled_due_run(context, policy, volumes[0]));
     let gap = context.now.duration_since(latest.unwrap_or(last_change));
-    last_change > run || has_other_schedule && gap <= GAP_AFTER_POLICY_CHANGE
+    last_change > run || (is_run_uncertain && gap <= GAP_AFTER_POLICY_CHANGE)
 }
 
-/// Whether the DLM policy is known to have scheduled the due run for a volume. After a change, it may skip a day.
+/// Whether the DLM policy is known to have scheduled the due run for a volume.
 fn has_scheduled_due_run(context: &Context, policy: &Policy, volume: &Volume) -> bool {
     if policy.is_adopted() {
         return policy.modified <= context.due_run;
@@ -268,8 +268,9 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
         }
         let mut right = tags_to_copy(volume, snapshot);
         if is_found && !is_newest {
-            // It keeps its member, and a `Name` such as "before the upgrade". The role tag is never such a label.
-            right.retain(|key, _| key == ROLE_MASTER || (!key.starts_with(ETCD) && !snapshot.tags.contains_key(key)));
+            // Don't overwrite its member, or a `Name` such as "before the upgrade". The role tag is never such a label.
+            let would_overwrite = |key: &str| key.starts_with(ETCD) || snapshot.tags.contains_key(key);
+            right.retain(|key, _| key == ROLE_MASTER || !would_overwrite(key));
         }
         // The setting may have had other tags when an earlier snapshot was taken.
         if is_ours(snapshot) && is_newest_of_schedule && policy.modified <= snapshot.started {
