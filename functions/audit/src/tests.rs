@@ -1063,6 +1063,11 @@ fn tags_of_snapshots_from_other_schedules() {
     for (schedule, changes, expected) in [
         ("Renamed", "k8s.io/etcd/main Name SnapshotCreator", "Name k8s.io/etcd/main"),
         ("Renamed", "Name k8s.io/role/master=0 SnapshotCreator", ""),
+        (
+            "Renamed",
+            "k8s.io/etcd/main kubernetes.io/cluster/k8s KubernetesCluster=prod Name=keep k8s.io/role/master=0",
+            "KubernetesCluster k8s.io/etcd/main k8s.io/role/master",
+        ),
         ("Monthly", "k8s.io/etcd/main Name SnapshotCreator", ""),
     ] {
         let keys = corrected_keys(|account| {

@@ -296,6 +296,8 @@ fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
             Some(own) if own == value => false,
             // The list of members may have changed since, and `--copy` needs the snapshot's own.
             Some(own) if key.starts_with(ETCD) && member(own) == member(value) => false,
+            // A schedule may have added another cluster's name. With the etcd tag, this would become that one's backup.
+            Some(_) if key != NAME && !is_found(snapshot) => fit_together(&volume.tags),
             Some(_) => fit_together(&volume.tags) && !fit_together(&snapshot.tags),
             None if key == NAME || key == ROLE_MASTER => fit_together(&volume.tags),
             None => true, // `is_member_unclear` has checked the cluster and the etcd tag.
