@@ -73,12 +73,10 @@ def test_a_function_has_the_time_for_all_attempts_of_a_call(aws, name):
     assert fault.seen > fault.count
 
 
-def test_restore_has_the_disk_of_the_page_and_gets_no_event_late_or_twice():
-    restore = Deployed()["RestoreFunction"]
-    assert (
-        f"a disk of {restore['EphemeralStorage']['Size'] // 1024} GiB"
-        in (ROOT / "docs/reference/limits.md").read_text()
-    )
+def test_restore_has_the_limits_of_the_page_and_gets_no_event_late_or_twice():
+    restore, page = Deployed()["RestoreFunction"], (ROOT / "docs/reference/limits.md").read_text()
+    assert f"a disk of {restore['EphemeralStorage']['Size'] // 1024} GiB" in page
+    assert f"end within {restore['Timeout'] // 60} minutes" in page
     assert restore["EventInvokeConfig"]["MaximumRetryAttempts"] == 0
     assert restore["EventInvokeConfig"]["MaximumEventAgeInSeconds"] < restore["Timeout"]
 
@@ -91,10 +89,12 @@ def test_all_roles_get_the_boundary():
         assert {one.get("PermissionsBoundary") for one in with_roles.values()} == {wanted}
 
 
-def test_converge_may_create_its_role_with_any_name_and_the_arn_of_a_boundary(aws):
+@pytest.mark.parametrize("path", ["/", "/service-role/"])
+def test_converge_may_adopt_a_role_with_any_name_and_give_it_a_boundary_by_its_arn(aws, path):
     document = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "ec2:*", "Resource": "*"}]}
     arn = aws.boto("iam").create_policy(PolicyName="boundary", PolicyDocument=json.dumps(document))["Policy"]["Arn"]
-    assert aws.invoke("converge", {}, settings={"PERMISSIONS_BOUNDARY": arn, "ROLE_NAME": "other"})["policy_id"]
+    aws.boto("iam").create_role(RoleName="other", Path=path, AssumeRolePolicyDocument="{}")
+    assert aws.plan_and_converge(settings={"PERMISSIONS_BOUNDARY": arn, "ROLE_NAME": "other"})["policy_id"]
 
 
 def test_each_optional_permission_depends_only_on_its_own_parameter():
@@ -112,6 +112,7 @@ def test_each_optional_permission_depends_only_on_its_own_parameter():
     }.items():
         assert word not in str(without)
         assert [one for one in statements if one not in without] == [one for one in optional if word in str(one)] != []
+    assert "ec2:LockSnapshot" not in str(template.policies("restore", nothing | {"STATE_STORE": "s3://state"}))
 
 
 # Schedules and events
@@ -175,6 +176,7 @@ def test_all_alerts_and_alarms_go_to_one_topic(their_topic, email):
     assert stack.outputs["AlertTopic"] == topic
     assert addresses(stack, topic) == ([email] if email and not their_topic else [])
     assert allows(stack["SendAlerts"]["PolicyDocument"], "sns:Publish", topic)
+    assert ("kms:" in str(stack["SendAlerts"]["PolicyDocument"])) == bool(their_topic), "only theirs may be encrypted"
     for function in functions(stack).values():
         assert function["Environment"]["Variables"]["ALERT_TOPIC_ARN"] == topic
         assert stack.values["SendAlerts"] in function["Policies"]
@@ -230,11 +232,12 @@ def test_the_alarms_ring_for_each_new_critical_finding_and_if_the_audits_stop(aw
     critical, no_audit, audits = Deployed()["FindingsCritical"], Deployed()["NoAudit"], runs_for_changes()
 
     quiet, new = written(aws, *watched(critical))
-    assert rings(critical, dict.fromkeys(audits, quiet)) == []
-    assert len(rings(critical, dict.fromkeys(audits, quiet) | dict.fromkeys(audits[5:7], new))) == 2
+    assert new and rings(critical, dict.fromkeys(audits, quiet)) == []
+    assert len(rings(critical, dict.fromkeys(audits, quiet) | dict.fromkeys(audits[5:7], 1))) == 2
 
     quiet, _ = written(aws, *watched(no_audit))
     assert rings(no_audit, dict.fromkeys(audits[:5] + audits[6:], quiet)) == [], "one failure does no harm"
+    assert COMPARISONS[no_audit["ComparisonOperator"]](0, no_audit["Threshold"]), "no audit is too few"
     hours = re.search(r"hasn't succeeded for (\d+) hours", (ROOT / "docs/runbooks/alerts.md").read_text())[1]
     assert rings(no_audit, dict.fromkeys(audits[:5], quiet)) == [audits[5] + int(hours) * HOUR]
     assert audits[1] <= no_audit["WarmUpConfiguration"]["WarmUpPeriodDurationInMinutes"] <= int(hours) * HOUR
@@ -281,7 +284,9 @@ def test_the_replica_has_the_values_of_its_parameters_and_outlives_its_stack(rep
     assert {rule["NoncurrentVersionExpiration"]["NoncurrentDays"] for rule in rules} == {
         replica.parameters["RetainDays"]
     }
-    assert {replica.resources["Bucket"][key] for key in ("DeletionPolicy", "UpdateReplacePolicy")} == {"Retain"}
+    for id in ("Bucket", "BucketPolicy"):
+        assert replica.resources[id]["DeletionPolicy"] == replica.resources[id]["UpdateReplacePolicy"] == "Retain"
+    assert "BucketOwnerEnforced" in str(bucket["OwnershipControls"]), "otherwise the writer may read what it wrote"
 
 
 def test_the_address_hears_if_no_backup_arrives_in_the_replica(aws, replica):
@@ -305,5 +310,5 @@ def test_the_address_hears_if_no_backup_arrives_in_the_replica(aws, replica):
     assert watched(alarm) == ("AWS/SNS", "NumberOfMessagesPublished", {"TopicName": arrivals.rpartition(":")[2]})
     assert rings(alarm, dict.fromkeys(range(0, DAY, HOUR), 1)) == []
     hours = re.search(r"no backup .*?for (\d+) hours", (ROOT / "docs/guides/disaster-recovery.md").read_text())[1]
-    assert rings(alarm, {}) == [int(hours) * HOUR]
+    assert rings(alarm, {}) == rings(alarm, dict.fromkeys(range(DAY), 0)) == [int(hours) * HOUR]
     assert alarm["AlarmActions"] == alarm["OKActions"] == [topic] and addresses(replica, topic) == [EMAIL]
