@@ -105,7 +105,7 @@ impl<'a> AuditedCluster<'a> {
     /// Leaves out the backups that are damaged, that EC2 is still writing, or whose name is in the future.
     ///
     /// An unread backup is left out if it is probably damaged or blank, or the table would show it as a fresh one.
-    /// Test: `backups_of_kops_only_look_fresh_if_they_may_be_good`.
+    /// Tests: `backups_of_kops_only_look_fresh_if_they_may_be_good`, `with_a_stack`.
     fn maybe_good(&self, mut backups: Vec<Backup>, now: Timestamp) -> Vec<Backup> {
         let distrusts_kops = self.damaged_by_kops().is_some();
         let stays_blank = |id: &VolumeId| {

@@ -685,6 +685,9 @@ fn the_spec_has_the_quota() {
         let large: Damage = |account| metadata(account, "a").size_bytes = 5 << 29;
         assert_eq!(with_kops(&[("22T07:15", None)], main, large).worst.as_str(), worst);
     }
+    for (percent, expected) in [(79, ""), (81, "etcd_warning")] {
+        assert_eq!(found(|account| metadata(account, "a").size_bytes = (2 << 30) / 100 * percent), expected);
+    }
 }
 
 #[test]

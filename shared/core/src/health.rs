@@ -28,7 +28,7 @@ const FILLED_AFTER: SignedDuration = SignedDuration::from_mins(2);
 /// be a false alarm, so only a later one counts. Test: `only_evidence_shows_that_a_volume_is_filled`.
 const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(30);
 /// How long a new volume needs proof that it is filled: two daily checks. Without a limit, the doubt would return when
-/// DLM deletes the snapshot that was the proof. Test of the time before: `only_evidence_shows_that_a_volume_is_filled`.
+/// DLM deletes the snapshot that was the proof. Test: `only_evidence_shows_that_a_volume_is_filled`.
 const READ_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 
 /// What EC2 and the state store show of a cluster.
@@ -154,7 +154,7 @@ impl Health {
     /// Whether an etcd cluster would lack its quorum even if all its volumes were attached.
     ///
     /// For `main`, never while its state is unknown, because the advice to restore could destroy an etcd that runs.
-    /// Test: `test_attached_volumes_whose_tags_name_no_cluster_are_not_lost`.
+    /// Test: `a_cluster_is_never_lost_whichever_tags_its_attached_volumes_lack`.
     pub fn needs_restore(&self, etcd_cluster: &EtcdClusterName) -> bool {
         let may_be_filled = etcd_cluster.is_main() && matches!(self.state, ClusterState::Unknown(_));
         !may_be_filled && !are_quorum(self.members(etcd_cluster), Member::has_data)
@@ -395,7 +395,7 @@ impl<'a> Observation<'a> {
     /// Whether a volume was created blank when the cluster already had data.
     ///
     /// A new cluster begins with blank volumes too, but has no older backup or volume.
-    /// Test: `blank_volumes_took_the_place_of_those_with_the_data`.
+    /// Tests: `blank_volumes_took_the_place_of_those_with_the_data`, `the_volumes_show_the_state`.
     fn is_blank_replacement(&self, volume: &Volume, all: &[&Volume]) -> bool {
         let has_older_backup = self.backups.all.iter().any(|backup| backup.at < volume.created);
         let has_older_volume = all.iter().any(|other| other.created + TAKEN_TOGETHER < volume.created);

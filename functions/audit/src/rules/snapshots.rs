@@ -137,7 +137,7 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     let next_step = "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.";
     let finding = |message| Finding::warning(Kind::RetentionWrong, message, next_step);
     // For the other volumes, snapshot_missing or volume_not_targeted says why.
-    // Test: `test_backups_by_hand_do_not_hide_that_dlm_is_dead`.
+    // Test: `one_cause_is_one_finding`.
     let is_judged = |volume: &Volume| context.settings.targets(&volume.tags) && !lacks_snapshot(context, volume);
     let judged = cluster.etcd.volumes.iter().filter(|(_, volumes)| is_judged(volumes[0])).collect_vec();
     let judged_of_main = judged.iter().filter(|(key, _)| key.is_main()).count();

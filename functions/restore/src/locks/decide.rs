@@ -156,7 +156,8 @@ impl Lockable<'_> {
     /// For how many days a snapshot may be locked. `None` if the retention is unknown, or too short for a lock.
     ///
     /// DLM never deletes a snapshot that is still locked when its retention ends. It would cost money for ever, so the
-    /// lock ends a day earlier. Test: `test_only_a_lower_retention_leaves_orphans`.
+    /// lock ends a day earlier.
+    /// Tests: `test_only_a_lower_retention_leaves_orphans`, `each_day_one_good_snapshot_is_locked`.
     fn daily_lock_days(&self, backup: &Backup) -> Option<i32> {
         let latest_end = backup.at + self.retention? - days(1);
         (1..=DAILY_LOCK_DAYS).rfind(|count| self.now + days(*count) <= latest_end)
@@ -254,6 +255,8 @@ mod tests {
             ("pA", "", "0-1:governance:7"),
             ("HA", "", "0-1:governance:7"),
             ("H", "", "nothing"),
+            ("H?A", "", "read 0-1"),
+            ("HA BA", "", "nothing"),
             ("Hx Hx", "", "none is good"),
             // The lock ends at least a day before DLM's turn.
             ("A", "9", "0-0:governance:7"),

@@ -36,7 +36,8 @@ impl Backup {
     ///
     /// If so, the first check doesn't accept that cluster, and the audit reports no loss. With a looser rule, the check
     /// would accept no cluster after a loss, and a later check would accept an empty etcd.
-    /// Test: `test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts`.
+    /// Tests: `test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts`,
+    /// `blank_volumes_took_the_place_of_those_with_the_data`.
     pub fn is_from_before_name_reuse(&self, etcd: &Cluster, state_store: &StateStore) -> bool {
         let Some(blank_at) = etcd.created_blank_at() else {
             return false;

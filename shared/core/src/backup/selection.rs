@@ -182,8 +182,7 @@ impl Backups {
 /// After this many bad backups of its source, a backup isn't read. kops makes 96 a day, and each may take minutes.
 ///
 /// The limit is low if a candidate has newer data. If none has, it is high, to get past days of bad backups.
-/// Tests: `the_good_backup_with_the_newest_data_is_chosen`,
-/// `test_many_backups_of_blank_volumes_only_make_a_plan_take_longer`.
+/// Test: `the_good_backup_with_the_newest_data_is_chosen`.
 fn failures_max(backup: &Backup, candidates: &[Candidate]) -> usize {
     let has_newer_data = |(_, metadata): &Candidate| metadata.has_leases && metadata.data_at >= backup.at;
     if candidates.iter().any(has_newer_data) { 3 } else { 200 }

@@ -14,7 +14,7 @@ const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 /// The state of a cluster that has a letter for each volume of the members `a`, `b` and `c`, separated by spaces.
 ///
 /// `U` is in use, `d` is detached, `f` has failed, and `-` doesn't exist. `1` and `2` were created blank that many
-/// hours ago. So was `3`, which is detached. `G` is like `1` with a good snapshot.
+/// hours ago. So was `3`, which is detached. `G` is like `1` with a good snapshot, and `m` is a minute older than `1`.
 /// `n` has lost the tags of its cluster, and `x` also its `Name`.
 /// `S` has an old snapshot of an etcd with three members, and `s` of one with a single member.
 /// A restore has untagged `O`, and `o`, which is detached. It has created `w`, and has decided to keep `W`.
@@ -32,7 +32,7 @@ fn state(members: &str) -> ClusterState {
                 (RESTORE, "r-1".to_owned(), is("wW")),
                 (UNUSED, "r-1".to_owned(), is("w")),
             ];
-            let hours = if is("G") { 1 } else { letter.to_digit(10).unwrap_or(1000) };
+            let hours = if is("Gm") { 1 } else { letter.to_digit(10).unwrap_or(1000) };
             if is("GSs") {
                 let source = Source::Volume(id.clone());
                 let id = BackupId::Snapshot(id.as_str().into());
@@ -45,7 +45,7 @@ fn state(members: &str) -> ClusterState {
             let tags = tags.into_iter().filter(|tag| tag.2).map(|(key, value, _)| (key.to_owned(), value));
             let mut volume = attached(id.as_str(), tags.collect());
             volume.state = if is("f") { VolumeState::Error } else { VolumeState::Usable };
-            volume.created = NOW - i64::from(hours).hours();
+            volume.created = NOW - i64::from(hours).hours() - i64::from(is("m")).minutes();
             volume.is_from_snapshot = is("wW");
             volume.attachment.take_if(|_| is("dowW3"));
             volumes.push(volume);
@@ -114,6 +114,7 @@ fn the_volumes_show_the_state() {
         ("U - -", "no_quorum"),
         ("U d f", "no_quorum"),
         ("U 1 1", "no_quorum"),
+        ("U m 1", "no_quorum"),
         ("U 3 -", "no_quorum"),
         ("o o o", "no_quorum"),
         ("- - -", "lost"),
@@ -169,6 +170,18 @@ fn only_evidence_shows_that_a_volume_is_filled() {
         let health = health_with(&volumes, &backups, &StateStore::default());
         let found = (health.members(&MAIN.into())[1].filling, !health.bad_backups().is_empty());
         assert_eq!(found, (filling, has_bad_snapshot), "{letters}");
+    }
+
+    // The age of the volume, and how much later a snapshot shows it blank.
+    for (hours, minutes, filling) in [(5, 29, Unproven), (5, 30, Stuck), (47, 29, Unproven), (48, 29, Done)] {
+        let mut volumes = volumes.clone();
+        volumes[1].created = NOW - hours.hours();
+        let (id, at) = (BackupId::Snapshot("blank".into()), volumes[1].created + minutes.minutes());
+        let mut backups = Backups::default();
+        backups.known.insert(id.clone(), Verification::Damaged("It is blank.".to_owned()));
+        backups.add(vec![Backup { id, at, source: Source::Volume("b".into()), member: None, is_pending: false }]);
+        let health = health_with(&volumes, &backups, &StateStore::default());
+        assert_eq!(health.members(&MAIN.into())[1].filling, filling, "{hours} {minutes}");
     }
 }
 
@@ -256,6 +269,7 @@ fn a_cluster_is_never_lost_whichever_tags_its_attached_volumes_lack() {
         }
         let state = state_with(&volumes, &backups);
         assert!([StateName::InUse, StateName::Unknown].contains(&state.name()), "{state:?} with {:?}", volumes[0].tags);
+        assert!(!health_with(&volumes, &backups, &StateStore::default()).needs_restore(&MAIN.into()));
     }
 }
 
