@@ -62,6 +62,8 @@ def test_a_function_has_the_name_that_the_command_invokes_and_runs_its_own_code(
     # cargo-lambda builds a program that brings its own runtime.
     assert "cargolambda" in stack.resources[id]["Metadata"]["BuildMethod"] and "provided" in stack[id]["Runtime"]
     assert stack[id]["LoggingConfig"]["LogGroup"] == stack.values["Logs"]
+    level = stack[id]["LoggingConfig"].get("ApplicationLogLevel")
+    assert level not in ("WARN", "ERROR", "FATAL"), "the log has the metrics, and says who has restored"
     assert stack[id].get("ReservedConcurrentExecutions") != 0
 
 
@@ -145,6 +147,7 @@ def test_scheduler_may_invoke_the_target_of_each_schedule():
         for schedule in triggers(function, "ScheduleV2"):
             assert schedule.get("ScheduleExpressionTimezone", "UTC") == "UTC"
             assert not schedule.keys() & {"StartDate", "EndDate"}
+            assert schedule.get("FlexibleTimeWindow", {}).get("Mode") != "FLEXIBLE"
             role = stack.of_type("AWS::IAM::Role")[schedule["RoleArn"]]
             assume = role["AssumeRolePolicyDocument"], "sts:AssumeRole", "*", "scheduler.amazonaws.com"
             assert allows(*assume, SourceAccount=Aws.account) and not allows(*assume, SourceAccount="1" * 12)
@@ -301,7 +304,8 @@ def test_the_address_hears_if_no_backup_arrives_in_the_replica(aws, replica):
     assert "s3:ObjectCreated:Put".startswith(notification["Event"].removesuffix("*"))
 
     # S3 checks its permission when the bucket is created.
-    arrivals, policy = notification["Topic"], replica[replica.resources["Bucket"]["DependsOn"]]
+    assert "ArrivalsPolicy" in replica.resources["Bucket"]["DependsOn"]
+    arrivals, policy = notification["Topic"], replica["ArrivalsPolicy"]
     source = {"SourceArn": replica.values["Bucket.Arn"], "SourceAccount": aws.account}
     assert policy["Topics"] == [arrivals] and addresses(replica, arrivals) == []
     assert allows(policy["PolicyDocument"], "sns:Publish", arrivals, "s3.amazonaws.com", **source)
