@@ -1,4 +1,4 @@
-"""Tests the findings about retention by age, about a full policy, and about snapshots that DLM doesn't delete."""
+"""Tests the findings about retention, about a full policy, and about snapshots that DLM doesn't delete."""
 
 import re
 
@@ -6,6 +6,7 @@ import pytest
 
 from harness.aws import SCHEDULED_EVENT
 from harness.invariants import invoke_offered
+from harness.terraform import create_unmanaged_policy
 
 
 def age(text):
@@ -44,6 +45,86 @@ def found_after(aws, **duration):
     aws.advance(**duration)
     aws.invoke("restore", SCHEDULED_EVENT)
     return [finding["kind"] for finding in aws.invoke("audit", {})["findings"]]
+
+
+def unmanaged_cluster(aws, **schedule):
+    """A policy has taken its snapshots for 15 days. Then the stack was deployed."""
+    aws.settings |= {"SNAPSHOT_LOCK": "none", "HOURLY_RETAIN_COUNT": "0"}
+    cluster = aws.cluster(control_plane_nodes=1)
+    policy = create_unmanaged_policy(aws, **schedule)
+    assert found_after(aws, days=15) == ["policy_unmanaged"]
+    return cluster, policy
+
+
+def adopt(aws, policy):
+    """With the hourly schedule, which changes the policy."""
+    del aws.settings["HOURLY_RETAIN_COUNT"]
+    aws.plan_and_converge()
+    assert len(policy.details["Schedules"]) == 2
+
+
+def delete_oldest(aws, cluster):
+    for id in daily_snapshots(aws, cluster)[:12]:
+        aws.boto("ec2").delete_snapshot(SnapshotId=id)
+
+
+def audited(aws, alert="changes"):
+    """The cell DAILY, and the kinds of the findings."""
+    aws.advance(minutes=15)
+    audit = aws.invoke("audit", {"alert": alert})
+    return " ".join([*re.findall(r" (\d+/\d+) ", audit["text"]), *(found["kind"] for found in audit["findings"])])
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_deleted_snapshots_are_told_around_an_adoption_and_a_repair(aws, when):
+    cluster, policy = unmanaged_cluster(aws)
+    assert audited(aws) == "14/14 policy_unmanaged"
+    if when == "before":
+        delete_oldest(aws, cluster)
+        assert audited(aws) == "2/14 policy_unmanaged retention_wrong"
+    adopt(aws, policy)
+    if when == "after":
+        assert audited(aws) == "14/14"
+        delete_oldest(aws, cluster)
+    assert {audited(aws, alert) for alert in ("changes", False, "changes")} == {"2/14 retention_wrong"}
+    assert "lacks the snapshots of 12 of the last 14 daily runs" in aws.messages[-1]["message"]
+
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, State="DISABLED")
+    assert audited(aws) == "2/14 policy_missing"
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws) == "2/14 retention_wrong"
+
+
+def test_only_the_audit_of_changes_records_the_daily_schedule(aws):
+    cluster, policy = unmanaged_cluster(aws)
+    delete_oldest(aws, cluster)
+    assert audited(aws, True) == audited(aws, False) == "2/14 policy_unmanaged retention_wrong"
+    adopt(aws, policy)
+    assert audited(aws) == "2/2"
+
+
+def test_the_daily_schedule_stays_recorded_if_a_call_fails(aws):
+    cluster, policy = unmanaged_cluster(aws)
+    audited(aws)
+    adopt(aws, policy)
+    delete_oldest(aws, cluster)
+    for service, operation, count, meanwhile in [
+        ("dlm", "GetLifecyclePolicies", 1, "policy_unmanaged"),
+        ("dynamodb", "GetItem", 1, "2/2"),
+        ("dynamodb", "GetItem", 2, "2/2"),
+    ]:
+        aws.fail(service, operation, count=count, code="AccessDeniedException", status=403)
+        assert (audited(aws), audited(aws)) == (meanwhile, "2/14 retention_wrong")
+
+
+@pytest.mark.parametrize("setting", [{"RETAIN_COUNT": "30"}, {"START_TIME": "03:00"}, {"INTERVAL_HOURS": "12"}])
+def test_an_adoption_with_another_daily_schedule_is_silent(aws, setting):
+    _, policy = unmanaged_cluster(aws, RetainRule={"Count": 7})
+    audited(aws)
+    aws.settings |= {"RETAIN_COUNT": "7"} | setting
+    adopt(aws, policy)
+    assert "retention_wrong" not in audited(aws)
+    assert found_after(aws, days=1) == []
 
 
 def test_deleted_snapshots_are_missed_with_retention_by_age(aws):

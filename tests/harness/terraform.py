@@ -1,5 +1,6 @@
-"""Runs the real Terraform on the emulated AWS."""
+"""Runs the real Terraform on the emulated AWS, or creates a DLM policy as it does."""
 
+import json
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -31,3 +32,29 @@ def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., 
     aws.role_assumable_after_seconds = 0
     terraform("apply", "-auto-approve")
     return terraform
+
+
+def create_unmanaged_policy(aws: Any, **schedule: Any) -> Any:
+    """A policy from before the stack: daily at 06:00, 14 kept. `schedule` has other fields for its schedule."""
+    trust = {"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"Service": "dlm.amazonaws.com"}}
+    document = json.dumps({"Version": "2012-10-17", "Statement": [trust]})
+    role = aws.boto("iam").create_role(RoleName="dlm-lifecycle-role", AssumeRolePolicyDocument=document)
+    aws.advance(seconds=aws.role_assumable_after_seconds)
+    daily = {
+        "Name": "Daily 2 week etcd snapshots",
+        "CopyTags": True,
+        "TagsToAdd": [{"Key": "SnapshotCreator", "Value": "DLM"}],
+        "CreateRule": {"Interval": 24, "IntervalUnit": "HOURS", "Times": ["06:00"]},
+        "RetainRule": {"Count": 14},
+    }
+    created = aws.boto("dlm").create_lifecycle_policy(
+        ExecutionRoleArn=role["Role"]["Arn"],
+        Description="etcd data lifecycle policy",
+        State="ENABLED",
+        PolicyDetails={
+            "ResourceTypes": ["VOLUME"],
+            "TargetTags": [{"Key": "k8s.io/role/master", "Value": "1"}],
+            "Schedules": [daily | schedule],
+        },
+    )
+    return aws.policies[created["PolicyId"]]

@@ -16,12 +16,14 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
-use etcd_backup_records::{Records, RecordsError, Remembered};
+use etcd_backup_records::{ALERTS, Records, RecordsError, Remembered};
 use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::changes::History;
 use crate::replica::Replica;
+use crate::runs::DailySchedule;
 
 /// A deleted cluster is audited for this time after its last backup or check, so that the finding outlasts a long
 /// weekend. Then the audit gives up on it.
@@ -54,6 +56,8 @@ pub struct Account {
     pub records: BTreeMap<ClusterName, Remembered>,
     /// Why the records are unknown.
     pub records_failure: Option<AwsError>,
+    /// From the record of the alerts, if that can be read.
+    pub recorded_daily: Option<DailySchedule>,
     pub state_stores: BTreeMap<ClusterName, StateStore>,
     /// Only for the clusters whose state store has one in the setting `Replica`.
     pub replicas: BTreeMap<ClusterName, Result<Replica, AwsError>>,
@@ -175,12 +179,13 @@ impl Account {
         );
         // A snapshot may have lost its etcd tag, but nobody can remove the tags of DLM.
         let snapshots = ec2::has_tag_key([&etcd, DLM_POLICY]);
-        let (volumes, snapshots, locks, with_control_plane, records) = tokio::join!(
+        let (volumes, snapshots, locks, with_control_plane, records, alerts) = tokio::join!(
             ec2::volumes(aws, volumes),
             ec2::snapshots(aws, snapshots, Some(ec2::PAGE_SIZE)),
             locks::all(aws),
             control_plane::clusters(aws),
             Records::new(aws, settings).all(),
+            Records::new(aws, settings).read::<History>(ALERTS),
         );
         // A loss must also be told while the table can't be read.
         let (records, records_failure) = match records {
@@ -197,6 +202,7 @@ impl Account {
             with_control_plane: with_control_plane?,
             records,
             records_failure,
+            recorded_daily: alerts.ok().and_then(|mut record| record.entries.pop()?.daily),
             ..Self::default()
         };
         if let Some(policy) = account.working_policy() {

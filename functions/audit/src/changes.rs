@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::finding::{FindingKey, Kind, Severity};
+use crate::runs::DailySchedule;
 
 /// The schedule in template.yaml.
 pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
@@ -23,6 +24,7 @@ pub struct History {
     seen: BTreeSet<FindingKey>,
     sent: Vec<Sent>,
     incidents: Vec<Incident>,
+    pub daily: Option<DailySchedule>,
 }
 
 /// A finding that people were told of.

@@ -4,14 +4,57 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use etcd_backup_aws::dlm::{ENABLED, pairs};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
+use jiff::civil::Time;
+use serde::{Deserialize, Serialize};
 
+use crate::account::Account;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
+use crate::rules::snapshots::is_found;
+
+/// The daily schedule of the DLM policy, and since when it has had these values. The record of the alerts keeps it.
+///
+/// DLM only tells when anything in the policy last changed, so an adoption or a repair would hide that the oldest
+/// snapshots were deleted. Test: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DailySchedule {
+    policy_id: String,
+    interval_hours: i32,
+    start_time: Time,
+    retain_count: i32,
+    target_tags: BTreeSet<(String, String)>,
+    pub since: Timestamp,
+}
+
+impl DailySchedule {
+    /// The recorded one if its values still hold, or else one that begins with the last change of the policy.
+    pub fn current(recorded: Option<Self>, account: &Account, wanted: &SnapshotSchedule) -> Option<Self> {
+        if account.dlm_failure.is_some() {
+            return recorded;
+        }
+        // While another policy takes the snapshots instead, ours owes no runs.
+        let policy = account.policy().filter(|_| account.other_policy().is_none())?;
+        let schedule = account.actual(wanted)?;
+        let actual_since = |since| Self {
+            policy_id: policy.id.clone(),
+            interval_hours: schedule.interval_hours,
+            start_time: schedule.start_time,
+            retain_count: schedule.retain_count,
+            target_tags: pairs(policy.details.target_tags()),
+            since,
+        };
+        match recorded {
+            Some(recorded) if recorded == actual_since(recorded.since) => Some(recorded),
+            _ => (policy.state == ENABLED).then(|| actual_since(policy.modified)),
+        }
+    }
+}
 
 /// The scheduled times of the runs whose snapshots DLM should still have.
 ///
@@ -43,7 +86,8 @@ impl Runs {
         {
             let changed_at = context.last_change(cluster, [volume].into_iter());
             let first_run = schedule.latest_run(changed_at) + schedule.interval();
-            due.push(first_run.max(schedule.first_run_after(policy.modified))..=due_run);
+            let unchanged_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
+            due.push(first_run.max(schedule.first_run_after(unchanged_since))..=due_run);
         }
 
         // As soon as a run has begun, DLM may delete the snapshot of the oldest one.
@@ -89,9 +133,13 @@ impl fmt::Display for Runs {
 }
 
 /// When a schedule has taken the usable snapshots of a volume, oldest first.
+///
+/// One of another schedule only counts if a restore finds it, because `snapshot_tag_wrong` may not report it.
+/// Test: `a_hidden_snapshot_of_another_schedule_is_no_run`.
 fn snapshot_times(context: &Context, schedule: &SnapshotSchedule, volume: &VolumeId) -> Vec<Timestamp> {
     let own = context.taken_of(volume).iter().filter(|one| one.is_usable() && schedule.has_taken(one));
-    own.map(|snapshot| snapshot.started).sorted().collect()
+    let counted = own.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
+    counted.map(|snapshot| snapshot.started).sorted().collect()
 }
 
 /// The period in which the snapshots of a volume show that the schedule ran as it does now.

@@ -2,7 +2,8 @@
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, its accepted
 //! Kubernetes cluster, and the backups that somebody has read. The last one has an attribute for each backup, so that
-//! invocations can write to it at the same time. One more item has the findings that the audit has seen and sent.
+//! invocations can write to it at the same time. One more item has the findings that the audit has seen and sent, and
+//! since when DLM's daily schedule is unchanged.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
 //! Each record names its format, and one in another format is never read, even if its fields would fit.

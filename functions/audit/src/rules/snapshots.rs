@@ -118,7 +118,7 @@ fn is_new_and_hidden(context: &Context, snapshot: &Snapshot) -> bool {
 }
 
 /// Whether a restore finds a snapshot by its tags.
-fn is_found(snapshot: &Snapshot) -> bool {
+pub fn is_found(snapshot: &Snapshot) -> bool {
     matches!(Membership::of(&snapshot.tags), Some(Ok(_)))
 }
 
@@ -133,12 +133,20 @@ fn is_member_unclear(volume: &Volume) -> bool {
 /// Most members of `main` lack the snapshot of a daily run, or a volume lacks over a quarter of a schedule's.
 pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let account = context.account;
-    account.adopted_policy().filter(|_| !account.is_dlm_stopped() && account.other_policy().is_none())?;
+    let policy = account.policy().filter(|_| !account.is_dlm_stopped() && account.other_policy().is_none())?;
+    // Before its adoption, a policy may run on other days, or for other volumes. Test: `retention_before_the_adoption`.
+    let owes_runs = |volume: &Volume| {
+        if policy.is_adopted() {
+            context.settings.targets(&volume.tags)
+        } else {
+            context.schedules.contains(&context.daily) && policy.targets(&volume.tags)
+        }
+    };
     let next_step = "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.";
     let finding = |message| Finding::warning(Kind::RetentionWrong, message, next_step);
-    // For the other volumes, snapshot_missing or volume_not_targeted says why.
+    // For the other volumes, snapshot_missing, volume_not_targeted or policy_unmanaged says why.
     // Test: `one_cause_is_one_finding`.
-    let is_judged = |volume: &Volume| context.settings.targets(&volume.tags) && !lacks_snapshot(context, volume);
+    let is_judged = |volume: &Volume| owes_runs(volume) && !lacks_snapshot(context, volume);
     let judged = cluster.etcd.volumes.iter().filter(|(_, volumes)| is_judged(volumes[0])).collect_vec();
     let judged_of_main = judged.iter().filter(|(key, _)| key.is_main()).count();
     let daily = Runs::of_main(context, cluster);
