@@ -196,7 +196,7 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up, other):
     )
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_duplicated"] and not audit["clusters"][0]["restorable"]
-    run_commands(aws, re.search(f"To keep {original}:\n(.*)", audit["text"])[1])
+    run_commands(aws, re.search(f"To keep {original} .*:\n(.*)", audit["text"])[1])
 
     volumes = len(aws.ec2.volumes)
     backed_up.update_by_kops()
@@ -205,6 +205,21 @@ def test_the_printed_command_for_a_duplicate(aws, backed_up, other):
     assert "KubernetesCluster" in aws.ec2.tags[copy["VolumeId"]]
     aws.violations.clear()
     assert aws.invoke("audit", {})["worst"] == "ok"
+
+
+def test_each_choice_of_a_joined_finding_says_which_volume_is_attached(aws):
+    cluster = aws.cluster()
+    aws.invoke("converge", {})
+    in_use = cluster.volumes
+    for id in in_use.values():
+        tags = [{"ResourceType": "volume", "Tags": tag_list(aws.ec2.tags[id])}]
+        aws.boto("ec2").create_volume(AvailabilityZone=f"{aws.region}a", Size=20, TagSpecifications=tags)
+    audit = aws.invoke("audit", {})
+    assert kinds(audit) == ["volume_duplicated"]
+    for member in in_use:
+        [command] = re.findall(rf"To keep \S+ \({member}, attached, created .*\):\n(.*)", audit["text"])
+        run_commands(aws, command)
+    assert cluster.volumes == in_use
 
 
 @pytest.mark.parametrize("is_attached", [True, False])
@@ -220,7 +235,7 @@ def test_a_copy_does_not_hide_a_wrong_tag_of_the_volume_that_is_kept(aws, is_att
     aws.ec2.tags[original]["Name"] = "wrong"
     audit = aws.invoke("audit", {})
     assert kinds(audit) == ["volume_duplicated", *["volume_tag_wrong"] * is_attached]
-    run_commands(aws, re.search(f"To keep {original}:\n(.*)", audit["text"])[1])
+    run_commands(aws, re.search(f"To keep {original} .*:\n(.*)", audit["text"])[1])
     assert kinds(aws.invoke("audit", {})) == ["volume_tag_wrong"]
 
 

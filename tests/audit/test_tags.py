@@ -199,7 +199,7 @@ def test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded(aw
     ec2.create_tags(Resources=[old], Tags=tags)
     audit = aws.invoke("audit", {})
     assert [finding["kind"] for finding in audit["findings"]] == ["volume_duplicated"]
-    run_commands(aws, re.search(f"To keep {new}:\n(.*)", audit["text"])[1])
+    run_commands(aws, re.search(f"To keep {new} .*:\n(.*)", audit["text"])[1])
     assert aws.ec2.snapshots[plan(aws, cluster)["backup"]["id"]].volume_id == new
 
 

@@ -460,6 +460,7 @@ def test_a_new_role_name_is_the_way_out_of_a_role_with_another_boundary(aws):
     aws.advance(hours=23)  # the hour of the daily alerts
     [warning] = aws.invoke("converge", SCHEDULE)["warnings"]
     assert "RoleName a new name" in warning and not aws.messages
+    assert "If DLM works, you can leave it." in warning and "may not use KMS" in warning
 
     answer = aws.invoke("converge", SCHEDULE, settings={"ROLE_NAME": "etcd-snapshots"})
     assert changes(answer) == ["create iam-role", "create iam-attachment", "update dlm-policy execution_role_arn"]

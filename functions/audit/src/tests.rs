@@ -28,6 +28,7 @@ use jiff::SignedDuration;
 use serde_json::json;
 
 use super::finding::Finding;
+use super::runs::DailySchedule;
 use super::*;
 
 /// Breaks a healthy cluster.
@@ -464,7 +465,7 @@ fn a_missed_run_of_a_policy_that_is_not_adopted() {
         |account| account.policies.ours[0].modified = time("22T05:00"),
         |account| schedules(account)[0].name = Some("Nightly".to_owned()),
         |account| schedules(account)[0].create_rule.as_mut().unwrap().times = None,
-        |account| account.policies.ours[0].details.target_tags.as_mut().unwrap()[0].key = Some("other".to_owned()),
+        target_other_volumes,
     ];
     for change in changes {
         assert_eq!((pages("21T07:00", change), pages("21T06:00", change)), (false, true));
@@ -910,6 +911,95 @@ fn retention_wrong() {
     }), @"");
 }
 
+/// Records the daily schedule, as an audit with `"changes"` does. Returns since when it is unchanged.
+fn record_daily(account: &mut Account) -> Option<Timestamp> {
+    let wanted = Settings::read(&|_| None).unwrap().daily;
+    account.recorded_daily = DailySchedule::current(account.recorded_daily.clone(), account, &wanted);
+    account.recorded_daily.as_ref().map(|daily| daily.since)
+}
+
+fn target_other_volumes(account: &mut Account) {
+    account.policies.ours[0].details.target_tags.as_mut().unwrap()[0].key = Some("other".to_owned());
+}
+
+#[test]
+fn since_when_the_daily_schedule_is_unchanged() {
+    let (kept, anew) = (Some(Timestamp::UNIX_EPOCH), Some(time("21T12:00")));
+    let disable: Damage = |a| a.policies.ours[0].state = "DISABLED".to_owned();
+    let delete: Damage = |a| a.policies.ours.clear();
+    let cases: [(&[Damage], _); 14] = [
+        (&[|a| schedules(a).truncate(1)], kept),
+        (&[|a| a.policies.ours[0].tags.clear()], kept),
+        (&[disable], kept),
+        (&[delete, |a| a.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"))], kept),
+        (&[|a| a.recorded_daily = None], anew),
+        (&[|a| a.policies.ours[0].id = "policy-2".to_owned()], anew),
+        (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().interval = Some(12)], anew),
+        (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().times = Some(vec!["05:00".to_owned()])], anew),
+        (&[|a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(30)], anew),
+        (&[target_other_volumes], anew),
+        (&[target_other_volumes, disable], None),
+        (&[|a| a.policies.others = a.policies.ours.clone(), disable], None),
+        (&[|a| schedules(a)[0].name = Some("Nightly".to_owned())], None),
+        (&[delete], None),
+    ];
+    for (number, (changes, expected)) in cases.into_iter().enumerate() {
+        let mut account = healthy("a");
+        record_daily(&mut account);
+        account.policies.ours[0].modified = time("21T12:00");
+        changes.iter().for_each(|change| change(&mut account));
+        assert_eq!(record_daily(&mut account), expected, "case {number}");
+    }
+}
+
+#[test]
+fn the_recorded_time_only_replaces_that_of_the_policy_for_daily_runs() {
+    let without_oldest = |schedule, change: Damage| {
+        found(|account| {
+            record_daily(account);
+            account.policies.ours[0].modified = time("22T03:00");
+            remove_before(account, "vol-main-a", schedule, "22T03:00");
+            change(account);
+        })
+    };
+    assert_snapshot!(without_oldest(SCHEDULE_NAME, |_| {}), @"retention_wrong main/a");
+    assert_snapshot!(without_oldest(HOURLY_SCHEDULE_NAME, |_| {}), @"");
+    assert_snapshot!(without_oldest(SCHEDULE_NAME, |a| volume_of(a, "vol-main-a").created = time("22T03:00")), @"");
+    assert_snapshot!(without_oldest(SCHEDULE_NAME, |a| restored(a, &[(Stage::Done, "22T03:00")])), @"");
+}
+
+#[test]
+fn retention_before_the_adoption() {
+    let with_gap = |change: Damage| {
+        found(|account| {
+            account.policies.ours[0].tags.clear();
+            account.snapshots.retain(|one| one.started != time("15T06:00"));
+            change(account);
+        })
+    };
+    assert_snapshot!(with_gap(|_| {}), @"policy_unmanaged, retention_wrong");
+    assert_snapshot!(with_gap(|a| schedules(a)[0].name = Some("Weekdays".to_owned())), @"policy_unmanaged");
+    assert_snapshot!(with_gap(target_other_volumes), @"policy_unmanaged");
+}
+
+#[test]
+fn a_hidden_snapshot_of_another_schedule_is_no_run() {
+    for (schedule, removed_tag, expected) in [
+        ("Nightly", "", ""),
+        ("Nightly", "k8s.io/etcd/main", "retention_wrong"),
+        (SCHEDULE_NAME, "k8s.io/etcd/main", "snapshot_tag_wrong"),
+    ] {
+        let found = found(|account| {
+            schedules(account).push(Schedule::builder().name("Nightly").build());
+            for one in account.snapshots.iter_mut().filter(|one| one.started == time("15T06:00")) {
+                Arc::make_mut(&mut one.tags).insert(DLM_SCHEDULE.to_owned(), schedule.to_owned());
+                retag(one, removed_tag);
+            }
+        });
+        assert_eq!(found, expected, "{schedule} {removed_tag}");
+    }
+}
+
 #[test]
 fn retention_by_age() {
     // The age of the daily snapshots, the day that has none, and what is found.
@@ -1219,9 +1309,9 @@ fn advice_on_wrong_tags() {
     CRITICAL  k8s  volume_duplicated
     main/a of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-copy (not attached, created 2026-11-22 07:00 UTC). Its control-plane node may attach any of them.
     Keep the one with the right data, which is usually the attached one.
-    To keep vol-main-a:
+    To keep vol-main-a (main/a, attached, created 1970-01-01 00:00 UTC):
     aws ec2 delete-tags --region eu-west-2 --resources vol-copy --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
-    To keep vol-copy:
+    To keep vol-copy (main/a, not attached, created 2026-11-22 07:00 UTC):
     aws ec2 delete-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
     More: etcd-backup explain volume_duplicated
     "#);
@@ -1264,7 +1354,7 @@ fn advice_on_a_volume_that_names_two_members() {
         tag(account, "vol-copy", NAME, "b.etcd-main.k8s");
         lose(account, &["vol-main-c"]);
     });
-    assert!(text.contains("To keep vol-main-b:") && !text.contains("Only if"), "{text}");
+    assert!(text.contains("To keep vol-main-b (") && !text.contains("Only if"), "{text}");
 }
 
 #[test]

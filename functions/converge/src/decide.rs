@@ -97,7 +97,9 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
         all_changes.retain(|change| !is_of_role(change));
         let warning = advice!(
             "The role {} isn't as DLM needs it, but converge may not change a role with another permissions boundary. \
-             Give the stack's parameter RoleName a new name, and converge creates a role of its own.",
+             If DLM works, you can leave it. Otherwise give the stack's parameter RoleName a new name, and converge \
+             creates a role of its own. That role gets none of this one's other policies, and by default may not use \
+             KMS.",
             settings.role_name
         )
         .topic("security");

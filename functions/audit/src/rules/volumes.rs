@@ -139,7 +139,10 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
         for kept in volumes.iter().filter(|one| one.state != VolumeState::Error) {
             let others = volumes.iter().filter(|volume| volume.id != kept.id);
             let command = others.map(|volume| remove_from_cluster(context, volume)).reduce(ShellCommand::and);
-            next_step = next_step.then(format!("To keep {}:", kept.id)).commands(command);
+            // A joined finding only has the message of its first member.
+            let attached = if kept.attachment.is_some() { "attached" } else { "not attached" };
+            let choice = format!("To keep {} ({key}, {attached}, created {}):", kept.id, utc(kept.created));
+            next_step = next_step.then(choice).commands(command);
         }
         let finding = Finding::critical(Kind::VolumeDuplicated, message, open_question(cluster).unwrap_or(next_step));
         findings.push(finding.of_member(key).with_cause("copy").obstacle_if(!has_stray));
