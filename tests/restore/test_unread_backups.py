@@ -116,6 +116,45 @@ def test_a_plan_outlasts_a_hang_of_two_minutes(aws, cluster, file):
     assert plan(aws, cluster)["backup"]["id"] == newest
 
 
+def back_up_in_moved_store(aws, cluster):
+    """Only kops's spec has the type io2, and the place of this backup. Returns its id."""
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    aws.advance(minutes=45)
+    moved = cluster.write_control_files("my-kops-state", "moved")
+    backup_store = f"{moved}/{cluster.name}/backups/etcd"
+    cluster.write_spec(STORE, backup_store=backup_store, volumeType="io2", volumeIops=100, volumeSize=4)
+    return cluster.back_up_by_kops(moved)
+
+
+@pytest.mark.parametrize(("seconds", "hangs"), cases([(70, True)], [(120, True), (40, False)]))
+def test_the_event_waits_for_the_spec(aws, cluster, seconds, hangs):
+    cluster.back_up()
+    newest = back_up_in_moved_store(aws, cluster)
+    cluster.lose_volumes()
+    fail_downloads(aws, seconds, file="", hangs=hangs)
+    assert restored(aws, cluster) == newest
+    assert aws.ec2.volumes[cluster.volumes["main/a"]].volume_type == "io2"
+
+
+def test_a_plan_does_not_wait_for_a_spec_that_is_denied(aws, cluster):
+    back_up_in_moved_store(aws, cluster)
+    deny(aws, "s3:GetObject", "*/cluster-completed.spec")
+    began = aws.now
+    assert "cluster-completed.spec is ignored" in plan(aws, cluster)["text"]
+    assert aws.now - began < timedelta(seconds=10)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["", "cluster-completed.spec"])
+def test_a_daily_run_ends_its_drill_if_downloads_get_no_answer(aws, cluster, file):
+    aws.invoke("converge", {})
+    aws.advance(hours=24)
+    back_up_in_moved_store(aws, cluster)
+    fail_downloads(aws, file=file, hangs=True)
+    aws.invoke("restore", SCHEDULED_EVENT, settings={"DRILL_INTERVAL_DAYS": "7"})
+    assert calls_of(aws, "LockSnapshot") and calls_of(aws, "DeleteVolume")
+
+
 def test_a_backup_that_arrives_slowly_gets_through(aws, cluster):
     def send_in_100_seconds(connection, answer):
         size = len(answer) // 100 + 1

@@ -104,18 +104,17 @@ async fn attempt(
     began_at: Timestamp,
 ) -> Result<(Plan, Option<OpenBackup>), Problem> {
     let Context { aws, settings, .. } = context;
-    let awaited_until = began_at + STATE_STORE_AWAITED;
     // This is decided now, because reading a backup may take longer than the whole wait.
-    let awaits_download = Timestamp::now() < awaited_until;
+    let awaits_download = Timestamp::now() < began_at + STATE_STORE_AWAITED;
     // No restore can begin beside an unfinished one whose record can't be read.
     let restores = context.records.restores(&event.cluster).await?;
     let mut catalog = Catalog::new(aws, settings, &event.cluster).await?;
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
-    if let Some(error) = catalog.state_store.outage()
-        && Timestamp::now() < awaited_until
-    {
+    // This includes kops's spec, which has the type of the volumes and the place of the backups.
+    // Test: `test_the_event_waits_for_the_spec`.
+    if awaits_download && let Some(error) = catalog.state_store.errors().find(|error| error.is_transient) {
         return Err(error.clone().into());
     }
     if !catalog.has_volumes
