@@ -11,6 +11,7 @@ SLOW_FIXTURES = {"restore_rules", "stack", "paste"}
 USUAL_CASES = {
     # Restores
     "test_a_name_alone_brings_a_lost_cluster_back_without_a_schedule",
+    "test_a_cluster_with_protokube_from_the_migration_to_its_restore",
     "test_a_name_alone_only_plans_if_a_volume_of_main_is_left",
     "test_blank_and_damaged_backups_are_passed_over",
     "test_backups_after_etcd_lost_its_data_are_refused",

@@ -398,7 +398,7 @@ def test_volumes_can_be_copied_if_their_data_cannot_be_read(aws, restore_rules, 
     cluster.back_up()
     cluster.lose_volumes()
     with pytest.raises(FunctionError) as error:
-        aws.restore({"cluster": cluster.name})
+        aws.restore({"cluster": cluster.name} | ({"action": "plan"} if reason == "protokube" else {}))
     assert error.value.type == "NoBackup"
     assert " --copy " in error.value.message
     answer = apply(aws, invoke_offered(aws, error.value.message))

@@ -1,7 +1,7 @@
 //! Whether a cluster can be restored.
 //!
 //! The function `restore` finds that out with a plan, and records it as the cluster's check. This only reports that
-//! check, whatever its reason was. What the audit sees now can turn a yes into a no, but never a no into a yes.
+//! check. What the audit sees now can turn a yes into a no, but never a no into a yes.
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::error::ErrorKind;
@@ -70,6 +70,9 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
         (_, Err(problem)) if awaits_first_snapshots(context, cluster, problem) => {
             (Verdict::Unknown("the first snapshots aren't due yet"), None)
         }
+        (_, Err(problem)) if problem.is_protokube() => {
+            (Verdict::Unknown("protokube's snapshots can't be read"), Some(run_by_protokube(cluster)))
+        }
         _ => (Verdict::No, Some(refused(context, cluster, check))),
     }
 }
@@ -97,6 +100,17 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
         Some(error) => finding.with_shared_cause(format!("{} {:?}", error.operation, error.code)),
         None => finding.with_cause(problem.map_or("KMS key".to_owned(), |problem| format!("{:?}", problem.kind()))),
     }
+}
+
+/// The check was refused, but a restore with `copy` may work.
+fn run_by_protokube(cluster: &AuditedCluster) -> Finding {
+    let message = format!(
+        "protokube runs the etcd of {}, so its snapshots are neither verified nor locked, and an emptied etcd may go \
+         unnoticed.",
+        cluster.name
+    );
+    let next_step = "Upgrade the cluster to etcd-manager. Until then, a restore copies the snapshots unchecked.";
+    Finding::warning(Kind::NotRestorable, message, next_step).with_cause("protokube")
 }
 
 /// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.

@@ -23,9 +23,10 @@ mod schedule;
 mod tags;
 
 use etcd_backup_aws::function::{Invocation, NONDESTRUCTIVE, is_from_aws};
-use etcd_backup_aws::{Aws, control_plane, dlm};
+use etcd_backup_aws::{Aws, control_plane, dlm, ec2};
 use etcd_backup_core::backup::{Accepted, check_not_future};
 use etcd_backup_core::bail;
+use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
@@ -207,7 +208,16 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
     if let Some(unfinished) = record.unfinished() {
         return status_in(context, event, &record, unfinished.id()).await;
     }
-    let (plan, backup) = plan::make_and_keep(context, event).await?;
+    let planned = plan::make_and_keep(context, event).await;
+    if planned.as_ref().is_err_and(Problem::is_protokube) {
+        let snapshots = context.with_retry(|| ec2::cluster_snapshots(context.aws, &event.cluster)).await?;
+        if plan::may_copy_unasked(&Cluster::find(&event.cluster, &[], &snapshots), &record) {
+            // This reads the record again, because the same event may have begun a restore during the refused plan.
+            // Test: `test_a_repeated_event_copies_once`.
+            return Box::pin(restore_if_lost(context, &Event { copy: true, ..event.clone() })).await;
+        }
+    }
+    let (plan, backup) = planned?;
     if plan.surviving_data.is_some() {
         let report = context.report(Action::Restore);
         return Ok(match record.latest() {

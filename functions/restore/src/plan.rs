@@ -25,6 +25,7 @@ use etcd_backup_core::state_store::{SPEC, Spec, version};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
+pub use self::copy::may_copy_unasked;
 pub use self::decide::decide;
 pub use self::situation::{DataSource, Situation};
 use crate::context::{Context, unless_asleep};

@@ -11,8 +11,11 @@ use etcd_backup_core::cluster::tags::{CLUSTER, DLM_POLICY, RESTORE, WRITTEN_FOR,
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{BackupId, RestoreId};
+use etcd_backup_core::state_store::{BackupStore, StateStore};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_records::RecordsError;
+use etcd_data::volume::SET_UP_BY_PROTOKUBE;
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{Catalog, eligible, is_from_before};
@@ -175,7 +178,26 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
         lacks_state_store: catalog.state_store.searched.is_empty(),
         state_store_failure: catalog.state_store.failure.clone(),
         state_store_warnings: catalog.state_store.warnings.clone(),
+        is_protokube: *selector == Selector::Latest && is_run_by_protokube(allowed, &catalog.state_store),
     }))
+}
+
+/// Whether each member's newest snapshot is protokube's, and nothing suggests an upgrade to etcd-manager since.
+///
+/// An upgraded cluster still has such snapshots, and a copy of them would lose all later changes.
+/// Test: `test_a_cluster_that_may_have_etcd_manager_is_refused_and_critical`.
+fn is_run_by_protokube(backups: &Backups, store: &StateStore) -> bool {
+    let of_protokube = Verification::Unreadable(SET_UP_BY_PROTOKUBE.to_owned());
+    let newest = backups.all.iter().filter(|one| !one.is_pending).unique_by(|one| &one.member).collect_vec();
+    let mut unreadable = backups.known.values().filter(|found| matches!(found, Verification::Unreadable(_)));
+    let has_store_problem = store.failure.is_some() || !store.warnings.is_empty();
+    let has_files_of_newer_kops = store.spec.is_some() || store.backup_stores.iter().any(BackupStore::exists);
+    !newest.is_empty()
+        && newest.iter().all(|one| backups.known.get(&one.id) == Some(&of_protokube))
+        && unreadable.all(|found| *found == of_protokube)
+        && !has_store_problem
+        && !has_files_of_newer_kops
+        && backups.accepted_cluster().is_none()
 }
 
 /// A warning if objects are encrypted with a key that the newest backup doesn't use, because it may be gone.

@@ -261,6 +261,11 @@ impl Unusable {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    /// Whether one of the first few is damaged or blank.
+    pub fn has_damaged(&self) -> bool {
+        self.0.items.iter().any(|(_, found)| matches!(found, Some(Verification::Damaged(_))))
+    }
 }
 
 impl FromIterator<(Backup, Verification)> for Unusable {

@@ -2,6 +2,8 @@
 
 mod names;
 
+use etcd_backup_core::backup::NoBackup;
+
 use super::*;
 
 const RESTORES: &str = include_str!("../tests/fixtures/restores.json");
@@ -34,6 +36,13 @@ fn stored_records_can_still_be_read() {
     assert_readable::<Check>(include_str!("../tests/fixtures/check.json"));
     assert_readable::<Accepted>(include_str!("../tests/fixtures/accepted.json"));
     assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily.json"));
+}
+
+#[test]
+fn a_refusal_from_before_the_field_for_protokube_can_still_be_read() {
+    let mut stored = json!(NoBackup::default());
+    stored.as_object_mut().unwrap().remove("is_protokube").unwrap();
+    assert!(!NoBackup::deserialize(stored).unwrap().is_protokube);
 }
 
 /// No set of examples has every variant, so `names.txt` lists all names that a record can have.

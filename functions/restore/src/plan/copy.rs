@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_backups::eligible;
-use etcd_backup_core::backup::{Backup, BackupWarning, Backups, Doubtful};
+use etcd_backup_core::backup::{Backup, BackupWarning, Backups, Doubtful, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, is_quorum};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{Event, Problem, Warning};
+use etcd_backup_core::restore::{Event, Problem, Record, Restore, Warning};
+use itertools::{Itertools, chain};
 
 use crate::tags::Origin;
 
@@ -26,6 +27,27 @@ pub fn newest(event: &Event, snapshots: &[Snapshot], backups: &Backups) -> Copie
         .into_iter()
         .map(|(key, newest_first)| (key, newest_first[0].clone()))
         .collect()
+}
+
+/// Whether the newest snapshots may be copied although nobody has chosen them, and nobody can read them.
+///
+/// A member's later volume may have begun blank, and a restore of an earlier state has discarded the newest snapshots.
+/// Tests: `test_after_blank_volumes_the_advice_brings_the_data_back`, `test_discarded_snapshots_are_not_copied_unasked`.
+pub fn may_copy_unasked(etcd: &Cluster, restores: &Record<Restore>) -> bool {
+    let mut times_of_newest = Vec::new();
+    for key in chain!(etcd.members.values().flatten(), etcd.snapshots.keys()) {
+        let mut newest_first = etcd.snapshots.get(key).into_iter().flatten();
+        let are_of_one_volume = newest_first.clone().map(|one| &one.volume_id).all_equal();
+        match newest_first.find(|one| one.state == SnapshotState::Completed) {
+            Some(newest) if are_of_one_volume => times_of_newest.push(newest.started),
+            _ => return false,
+        }
+    }
+    let span = times_of_newest.into_iter().minmax().into_option();
+    let are_of_one_run = span.is_some_and(|(first, last)| last <= first + TAKEN_TOGETHER);
+    // If the latest restore was cancelled, the cluster had the data of the one before it.
+    let mut last_restores = chain!(restores.latest(), restores.done().next_back());
+    are_of_one_run && last_restores.all(|restore| restore.plan.event.wants_newest())
 }
 
 /// The snapshots that a restore has taken of the old volumes, by member.

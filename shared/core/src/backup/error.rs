@@ -197,6 +197,9 @@ pub struct NoBackup {
     pub state_store_failure: Option<AwsError>,
     /// What else may hide backups of kops, such as a place that the functions may not read.
     pub state_store_warnings: Vec<StateStoreWarning>,
+    /// Whether the newest backup was asked for, and protokube runs the cluster, whose snapshots can only be copied.
+    #[serde(default)]
+    pub is_protokube: bool,
 }
 
 impl NoBackup {

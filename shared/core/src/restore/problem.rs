@@ -10,7 +10,7 @@ use super::obstacle::{Duplicate, Obstacle};
 use super::record::ENTRIES_MAX;
 use super::warning::other_key;
 use crate::advice::{Advice, advice};
-use crate::backup::{BackupError, Unusable};
+use crate::backup::{BackupError, NoBackup, Unusable};
 use crate::cluster::{Attachment, keep_volume};
 use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, list, sanitize};
@@ -120,6 +120,11 @@ impl Problem {
         self.aws_error().filter(|error| error.is_transient)
     }
 
+    /// See [`NoBackup::is_protokube`].
+    pub fn is_protokube(&self) -> bool {
+        matches!(self, Self::Backup(BackupError::NoBackup(why)) if why.is_protokube)
+    }
+
     /// The problem as the error of an invocation.
     pub fn error(&self, event: &Event, shell: &Shell) -> Error {
         let aws_code = self.aws_error().and_then(|error| error.code.clone());
@@ -189,8 +194,8 @@ impl Problem {
             }
             Self::Aws(error) | Self::WriteRefused(error) | Self::CreationRefused(error) => error.text().into(),
             Self::Records(error) | Self::NotAccepted(error) => error.message.clone(),
-            Self::Backup(error) if error.is_unreadable() => {
-                error.text(&event.request(shell)).then(offer_copy(event, shell))
+            Self::Backup(error @ BackupError::NoBackup(why)) if why.has_unreadable => {
+                error.text(&event.request(shell)).then(offer_copy(why, event, shell))
             }
             Self::Backup(error) => error.text(&event.request(shell)),
             Self::StateStore(error) => error.text(cluster, shell),
@@ -326,9 +331,17 @@ fn offer_other_backup(event: &Event, shell: &Shell) -> Advice {
 }
 
 /// Offers the same plan with `copy`.
-fn offer_copy(event: &Event, shell: &Shell) -> Advice {
+fn offer_copy(why: &NoBackup, event: &Event, shell: &Shell) -> Advice {
     let copy = Event { copy: true, backup: event.named_restore().and(event.backup.clone()), ..event.clone() };
-    advice!("If this can't be solved, copy the volumes as they are, unchecked. Afterwards, all nodes must be replaced:")
+    // The snapshot of a blank volume counts as damaged until protokube has started etcd on it.
+    // Test: `test_after_blank_volumes_the_advice_brings_the_data_back`.
+    let may_be_empty = event.wants_newest() && (why.is_protokube || why.unusable.has_damaged());
+    let add_time = "If etcd has started on blank volumes, the newest snapshots are empty. Then add --at with a time \
+                    before that to the command below.";
+    Advice::from(may_be_empty.then_some(add_time))
+        .then(
+            "If this can't be solved, copy the volumes as they are, unchecked. Afterwards, all nodes must be replaced:",
+        )
         .command(copy.command(shell))
 }
 

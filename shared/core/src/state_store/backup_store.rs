@@ -235,14 +235,18 @@ impl BackupStoreProblem {
                 advice!("Write both files again, because the other one is probably as old.").and(repair)
             }
             Flaw::BothMissing => advice!("Write both files again.").and(repair),
-            Flaw::Empty => advice!("Find out where kops keeps them:")
-                .command(
-                    ShellCommand::new("kops get cluster").arg(&self.cluster).words("--full -o yaml | grep backupStore"),
-                )
-                .then(format!(
-                    "If that isn't {location}, correct the stack's parameter StateStore. Otherwise write them again."
-                ))
-                .and(repair),
+            Flaw::Empty => advice!(
+                "kops before 1.12 has no such files: then don't write them. If all your clusters are that old, set the \
+                 stack's parameter StateStore to none. The steps below are only for a cluster with a newer kops. Find \
+                 out where kops keeps them:"
+            )
+            .command(
+                ShellCommand::new("kops get cluster").arg(&self.cluster).words("--full -o yaml | grep backupStore"),
+            )
+            .then(format!(
+                "If that isn't {location}, correct the stack's parameter StateStore. Otherwise write them again."
+            ))
+            .and(repair),
             Flaw::Expires(_) => advice!("Remove the rule, or limit it to another prefix. This shows the rules:")
                 .command(shell.s3("s3api get-bucket-lifecycle-configuration").option("--bucket", &location.bucket)),
         }
@@ -427,7 +431,7 @@ mod tests {
     fn everything_is_missing() {
         insta::assert_snapshot!(after(|store| store.files.clear()), @r#"
         The state store has no files of main of k8s.mycompany.tld: s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main is empty. Either they have expired, or kops keeps them elsewhere.
-        (warning) Find out where kops keeps them:
+        (warning) kops before 1.12 has no such files: then don't write them. If all your clusters are that old, set the stack's parameter StateStore to none. The steps below are only for a cluster with a newer kops. Find out where kops keeps them:
         kops get cluster k8s.mycompany.tld --full -o yaml | grep backupStore
         If that isn't s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main, correct the stack's parameter StateStore. Otherwise write them again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
