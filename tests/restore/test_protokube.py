@@ -230,3 +230,9 @@ def test_an_account_with_both_kinds_of_cluster_keeps_its_findings(aws, cluster):
     assert "then don't write them. If all your clusters are that old" in audit["text"]
     cluster.lose_volumes()
     assert aws.restore({"cluster": cluster.name})["stage"] == "done"
+
+
+def test_a_cluster_without_snapshots_is_not_taken_for_one_with_protokube(aws):
+    cluster = aws.cluster(control_plane_nodes=1)
+    aws.advance(days=1)
+    assert "critical not_restorable" in findings_of(checked(aws, cluster), cluster)

@@ -131,7 +131,7 @@ def test_the_event_waits_for_the_spec(aws, cluster, seconds, hangs):
     cluster.back_up()
     newest = back_up_in_moved_store(aws, cluster)
     cluster.lose_volumes()
-    fail_downloads(aws, seconds, file="", hangs=hangs)
+    fail_downloads(aws, seconds, file="" if hangs else "cluster-completed.spec", hangs=hangs)
     assert restored(aws, cluster) == newest
     assert aws.ec2.volumes[cluster.volumes["main/a"]].volume_type == "io2"
 

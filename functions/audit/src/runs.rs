@@ -41,17 +41,18 @@ impl DailySchedule {
         // While another policy takes the snapshots instead, ours owes no runs.
         let policy = account.policy().filter(|_| account.other_policy().is_none())?;
         let schedule = account.actual(wanted)?;
-        let actual_since = |since| Self {
+        let actual = Self {
             policy_id: policy.id.clone(),
             interval_hours: schedule.interval_hours,
             start_time: schedule.start_time,
             retain_count: schedule.retain_count,
             target_tags: pairs(policy.details.target_tags()),
-            since,
+            since: policy.modified,
         };
+        let has_same_values = |recorded: &Self| actual == Self { since: actual.since, ..recorded.clone() };
         match recorded {
-            Some(recorded) if recorded == actual_since(recorded.since) => Some(recorded),
-            _ => (policy.state == ENABLED).then(|| actual_since(policy.modified)),
+            Some(recorded) if has_same_values(&recorded) => Some(recorded),
+            _ => (policy.state == ENABLED).then_some(actual),
         }
     }
 }

@@ -209,7 +209,7 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
         return status_in(context, event, &record, unfinished.id()).await;
     }
     let planned = plan::make_and_keep(context, event).await;
-    if planned.as_ref().is_err_and(Problem::is_protokube) {
+    if !event.copy && planned.as_ref().is_err_and(Problem::is_protokube) {
         let snapshots = context.with_retry(|| ec2::cluster_snapshots(context.aws, &event.cluster)).await?;
         if plan::may_copy_unasked(&Cluster::find(&event.cluster, &[], &snapshots), &record) {
             // This reads the record again, because the same event may have begun a restore during the refused plan.

@@ -30,24 +30,23 @@ pub fn newest(event: &Event, snapshots: &[Snapshot], backups: &Backups) -> Copie
 }
 
 /// Whether the newest snapshots may be copied although nobody has chosen them, and nobody can read them.
-///
-/// A member's later volume may have begun blank, and a restore of an earlier state has discarded the newest snapshots.
-/// Tests: `test_after_blank_volumes_the_advice_brings_the_data_back`, `test_discarded_snapshots_are_not_copied_unasked`.
 pub fn may_copy_unasked(etcd: &Cluster, restores: &Record<Restore>) -> bool {
-    let mut times_of_newest = Vec::new();
-    for key in chain!(etcd.members.values().flatten(), etcd.snapshots.keys()) {
-        let mut newest_first = etcd.snapshots.get(key).into_iter().flatten();
-        let are_of_one_volume = newest_first.clone().map(|one| &one.volume_id).all_equal();
-        match newest_first.find(|one| one.state == SnapshotState::Completed) {
-            Some(newest) if are_of_one_volume => times_of_newest.push(newest.started),
-            _ => return false,
-        }
-    }
-    let span = times_of_newest.into_iter().minmax().into_option();
-    let are_of_one_run = span.is_some_and(|(first, last)| last <= first + TAKEN_TOGETHER);
-    // If the latest restore was cancelled, the cluster had the data of the one before it.
+    let has_all_members = etcd.members.values().flatten().all(|key| etcd.snapshots.contains_key(key));
+    // If a member has had two volumes, the later one may have begun blank.
+    // Test: `test_after_blank_volumes_the_advice_brings_the_data_back`.
+    let has_one_volume_each = etcd.snapshots.values().all(|own| own.iter().map(|one| &one.volume_id).all_equal());
+    // A restore of an earlier state discards the newest snapshots, and a later one that is cancelled doesn't undo that.
+    // Test: `test_discarded_snapshots_are_not_copied_unasked`.
     let mut last_restores = chain!(restores.latest(), restores.done().next_back());
-    are_of_one_run && last_restores.all(|restore| restore.plan.event.wants_newest())
+    let may_be_discarded = last_restores.any(|restore| !restore.plan.event.wants_newest());
+    has_all_members && has_one_volume_each && are_newest_of_one_run(etcd) && !may_be_discarded
+}
+
+/// Whether the members' newest completed snapshots were taken together. Otherwise old data could have the quorum.
+fn are_newest_of_one_run(etcd: &Cluster) -> bool {
+    let newest = etcd.snapshots.values().map(|own| own.iter().find(|one| one.state == SnapshotState::Completed));
+    let times = newest.map(|snapshot| Some(snapshot?.started));
+    matches!(times.minmax().into_option(), Some((Some(first), Some(last))) if last <= first + TAKEN_TOGETHER)
 }
 
 /// The snapshots that a restore has taken of the old volumes, by member.
