@@ -228,6 +228,7 @@ def test_an_account_with_both_kinds_of_cluster_keeps_its_findings(aws, cluster):
     assert findings_of(audit, cluster) == {"critical state_store_unsafe", "warning not_restorable"}
     assert findings_of(audit, newer) == {"critical state_store_unsafe"}
     assert "then don't write them. If all your clusters are that old" in audit["text"]
+    assert "Upgrade the cluster to etcd-manager." in audit["text"]
     cluster.lose_volumes()
     assert aws.restore({"cluster": cluster.name})["stage"] == "done"
 

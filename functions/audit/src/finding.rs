@@ -11,6 +11,8 @@ use smol_str::SmolStr;
 
 /// The cause of a critical [`Kind::EtcdWarning`] while etcd runs, but refuses all writes.
 pub const ETCD_IS_FULL: &str = "etcd is full";
+/// The cause of the warning [`Kind::NotRestorable`] for a cluster that protokube runs.
+pub const PROTOKUBE: &str = "protokube";
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;
 

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 
 use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
-use crate::finding::{Finding, Kind, Severity};
+use crate::finding::{Finding, Kind, PROTOKUBE, Severity};
 use crate::locks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ fn run_by_protokube(cluster: &AuditedCluster) -> Finding {
         cluster.name
     );
     let next_step = "Upgrade the cluster to etcd-manager. Until then, a restore copies the snapshots unchecked.";
-    Finding::warning(Kind::NotRestorable, message, next_step).with_cause("protokube")
+    Finding::warning(Kind::NotRestorable, message, next_step).with_cause(PROTOKUBE)
 }
 
 /// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.

@@ -8,7 +8,7 @@ use itertools::Itertools;
 
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::finding::{Finding, Kind, PROTOKUBE};
 use crate::verdict::check_again;
 
 /// The advice for these kinds is safe while a file is missing in the state store.
@@ -30,7 +30,10 @@ const SAFE_ADVICE: [Kind; 10] = [
 /// While a file is missing in the state store, kops, Terraform or new control-plane nodes may empty a healthy etcd.
 /// Test: `nothing_else_may_be_done_while_the_state_store_is_unsafe`.
 pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
+    // A cluster with protokube only gets these files from the upgrade that its warning advises.
+    let advises_upgrade = finding.kind == Kind::NotRestorable && finding.cause.as_deref() == Some(PROTOKUBE);
     if !SAFE_ADVICE.contains(&finding.kind)
+        && !advises_upgrade
         && let Some(name) = &finding.cluster
         && let Some(cluster) = context.clusters.get(name)
         && !cluster.store_problems(context.now).is_empty()
