@@ -7,7 +7,9 @@ use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
 use etcd_backup_aws::sns::{self, Subscribers};
 use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner};
+use etcd_backup_core::cluster::tags::{
+    DLM_POLICY, ETCD, Membership, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner,
+};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, NEXT_RUN_WITHIN, SnapshotSchedule, read_time};
 use etcd_backup_core::error::{AwsError, Error};
@@ -21,9 +23,8 @@ use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::changes::History;
+use crate::changes::{DailySchedule, History};
 use crate::replica::Replica;
-use crate::runs::DailySchedule;
 
 /// A deleted cluster is audited for this time after its last backup or check, so that the finding outlasts a long
 /// weekend. Then the audit gives up on it.
@@ -316,9 +317,37 @@ impl Account {
             retain_count: found.retain_rule()?.count().unwrap_or(count_by_age),
         })
     }
+
+    /// The recorded daily schedule if its values still hold, or else one that begins with the policy's last change.
+    pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
+        if self.dlm_failure.is_some() {
+            return recorded;
+        }
+        // While another policy takes the snapshots instead, ours owes no runs.
+        let policy = self.policy().filter(|_| self.other_policy().is_none())?;
+        let schedule = self.actual(&settings.daily)?;
+        let actual = DailySchedule {
+            policy_id: policy.id.clone(),
+            interval_hours: schedule.interval_hours,
+            start_time: schedule.start_time,
+            retention: policy.retention(schedule.name),
+            target_tags: dlm::pairs(policy.details.target_tags()),
+            since: policy.modified,
+        };
+        let has_same_values = |other: &DailySchedule| actual == DailySchedule { since: actual.since, ..other.clone() };
+        match recorded {
+            Some(recorded) if has_same_values(&recorded) => Some(recorded),
+            _ => (policy.state == ENABLED).then_some(actual),
+        }
+    }
 }
 
 /// The cluster of a volume or snapshot, even if it is no member's.
 pub fn belongs_to(tags: &Tags) -> Option<ClusterName> {
     owner(tags).map(|(cluster, _)| cluster).or_else(|| cluster_of(tags))
+}
+
+/// Whether a restore finds a snapshot by its tags.
+pub fn is_found(snapshot: &Snapshot) -> bool {
+    matches!(Membership::of(&snapshot.tags), Some(Ok(_)))
 }

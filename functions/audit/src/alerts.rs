@@ -19,7 +19,6 @@ use crate::context::Context;
 use crate::finding::{FindingKey, Kind, Severity};
 use crate::response::Audit;
 use crate::rules::{self, Results};
-use crate::runs::DailySchedule;
 use crate::{text, unchecked};
 
 /// What an audit sends. It is the field `alert` of an event.
@@ -81,7 +80,7 @@ impl Sender<'_> {
             Err(error) => return self.send_unconfirmed(&found, &error, audit).await,
         };
         let mut history = record.entries.pop().unwrap_or_default();
-        history.daily = DailySchedule::current(history.daily, self.context.account, &self.context.settings.daily);
+        history.daily = self.context.account.daily_schedule(history.daily, self.context.settings);
         let end = |incident: &Incident| end_of(self.context, self.results, incident);
         let changes = history.add(&found, self.context.now, end, |incident| awaits_backup(self.context, incident));
         let critical = self.send_findings(&changes.new, audit).await?;

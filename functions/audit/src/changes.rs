@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use etcd_backup_core::ids::ClusterName;
+use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::finding::{FindingKey, Kind, Severity};
-use crate::runs::DailySchedule;
 
 /// The schedule in template.yaml.
 pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
@@ -25,6 +25,20 @@ pub struct History {
     sent: Vec<Sent>,
     incidents: Vec<Incident>,
     pub daily: Option<DailySchedule>,
+}
+
+/// The daily schedule of the DLM policy, and since when it has had these values. The record of the alerts keeps it.
+///
+/// DLM only tells when anything in the policy last changed, so an adoption or a repair would hide that the oldest
+/// snapshots were deleted. Test: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DailySchedule {
+    pub policy_id: String,
+    pub interval_hours: i32,
+    pub start_time: Time,
+    pub retention: Option<SignedDuration>,
+    pub target_tags: BTreeSet<(String, String)>,
+    pub since: Timestamp,
 }
 
 /// A finding that people were told of.

@@ -14,7 +14,6 @@ use jiff::Timestamp;
 
 use crate::account::Account;
 use crate::cluster::AuditedCluster;
-use crate::runs::DailySchedule;
 
 /// Everything that the rules need.
 #[derive(Debug)]
@@ -29,7 +28,7 @@ pub struct Context<'a> {
     pub schedules: Vec<SnapshotSchedule>,
     /// The main schedule. If the DLM policy lacks it, this is the one in the settings.
     pub daily: SnapshotSchedule,
-    /// Since when it is known to be unchanged. See [`DailySchedule`].
+    /// Since when it is known to be unchanged. See [`Account::daily_schedule`].
     pub daily_since: Option<Timestamp>,
     /// The scheduled time of its latest run that must have taken snapshots by now.
     pub due_run: Timestamp,
@@ -62,8 +61,7 @@ impl<'a> Context<'a> {
             account,
             schedules: settings.schedules().filter_map(|schedule| account.actual(schedule)).collect(),
             daily,
-            daily_since: DailySchedule::current(account.recorded_daily.clone(), account, &settings.daily)
-                .map(|daily| daily.since),
+            daily_since: account.daily_schedule(account.recorded_daily.clone(), settings).map(|daily| daily.since),
             due_run: daily.due_run(now),
             clusters,
             deleted,

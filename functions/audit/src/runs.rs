@@ -4,58 +4,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use etcd_backup_aws::dlm::{ENABLED, pairs};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
-use jiff::civil::Time;
-use serde::{Deserialize, Serialize};
 
-use crate::account::Account;
+use crate::account::is_found;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
-use crate::rules::snapshots::is_found;
-
-/// The daily schedule of the DLM policy, and since when it has had these values. The record of the alerts keeps it.
-///
-/// DLM only tells when anything in the policy last changed, so an adoption or a repair would hide that the oldest
-/// snapshots were deleted. Test: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DailySchedule {
-    policy_id: String,
-    interval_hours: i32,
-    start_time: Time,
-    retain_count: i32,
-    target_tags: BTreeSet<(String, String)>,
-    pub since: Timestamp,
-}
-
-impl DailySchedule {
-    /// The recorded one if its values still hold, or else one that begins with the last change of the policy.
-    pub fn current(recorded: Option<Self>, account: &Account, wanted: &SnapshotSchedule) -> Option<Self> {
-        if account.dlm_failure.is_some() {
-            return recorded;
-        }
-        // While another policy takes the snapshots instead, ours owes no runs.
-        let policy = account.policy().filter(|_| account.other_policy().is_none())?;
-        let schedule = account.actual(wanted)?;
-        let actual = Self {
-            policy_id: policy.id.clone(),
-            interval_hours: schedule.interval_hours,
-            start_time: schedule.start_time,
-            retain_count: schedule.retain_count,
-            target_tags: pairs(policy.details.target_tags()),
-            since: policy.modified,
-        };
-        let has_same_values = |recorded: &Self| actual == Self { since: actual.since, ..recorded.clone() };
-        match recorded {
-            Some(recorded) if has_same_values(&recorded) => Some(recorded),
-            _ => (policy.state == ENABLED).then_some(actual),
-        }
-    }
-}
 
 /// The scheduled times of the runs whose snapshots DLM should still have.
 ///

@@ -28,7 +28,6 @@ use jiff::SignedDuration;
 use serde_json::json;
 
 use super::finding::Finding;
-use super::runs::DailySchedule;
 use super::*;
 
 /// Breaks a healthy cluster.
@@ -913,8 +912,8 @@ fn retention_wrong() {
 
 /// Records the daily schedule, as an audit with `"changes"` does. Returns since when it is unchanged.
 fn record_daily(account: &mut Account) -> Option<Timestamp> {
-    let wanted = Settings::read(&|_| None).unwrap().daily;
-    account.recorded_daily = DailySchedule::current(account.recorded_daily.clone(), account, &wanted);
+    let settings = Settings::read(&|_| None).unwrap();
+    account.recorded_daily = account.daily_schedule(account.recorded_daily.clone(), &settings);
     account.recorded_daily.as_ref().map(|daily| daily.since)
 }
 
@@ -927,6 +926,7 @@ fn since_when_the_daily_schedule_is_unchanged() {
     let (kept, anew) = (Some(Timestamp::UNIX_EPOCH), Some(time("21T12:00")));
     let disable: Damage = |a| a.policies.ours[0].state = "DISABLED".to_owned();
     let delete: Damage = |a| a.policies.ours.clear();
+    let keep_28: Damage = |a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(28);
     let cases: [(&[Damage], _); 14] = [
         (&[|a| schedules(a).truncate(1)], kept),
         (&[|a| a.policies.ours[0].tags.clear()], kept),
@@ -934,9 +934,9 @@ fn since_when_the_daily_schedule_is_unchanged() {
         (&[delete, |a| a.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"))], kept),
         (&[|a| a.recorded_daily = None], anew),
         (&[|a| a.policies.ours[0].id = "policy-2".to_owned()], anew),
-        (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().interval = Some(12)], anew),
+        (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().interval = Some(12), keep_28], anew),
         (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().times = Some(vec!["05:00".to_owned()])], anew),
-        (&[|a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(30)], anew),
+        (&[keep_28], anew),
         (&[target_other_volumes], anew),
         (&[target_other_volumes, disable], None),
         (&[|a| a.policies.others = a.policies.ours.clone(), disable], None),

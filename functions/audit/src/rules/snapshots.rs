@@ -12,6 +12,7 @@ use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
 use itertools::{Itertools, iproduct};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::account::is_found;
 use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
 use crate::finding::{Finding, Kind, Severity, described};
@@ -115,11 +116,6 @@ fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
 
 fn is_new_and_hidden(context: &Context, snapshot: &Snapshot) -> bool {
     snapshot.started >= context.due_run && !is_found(snapshot)
-}
-
-/// Whether a restore finds a snapshot by its tags.
-pub fn is_found(snapshot: &Snapshot) -> bool {
-    matches!(Membership::of(&snapshot.tags), Some(Ok(_)))
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
