@@ -126,7 +126,9 @@ def back_up_in_moved_store(aws, cluster):
     return cluster.back_up_by_kops(moved)
 
 
-@pytest.mark.parametrize(("seconds", "hangs"), cases([(70, True)], [(120, True), (40, False)]))
+@pytest.mark.parametrize(
+    ("seconds", "hangs"), cases([(70, True)], [(120, True), (200, True), (320, True), (40, False)])
+)
 def test_the_event_waits_for_the_spec(aws, cluster, seconds, hangs):
     cluster.back_up()
     newest = back_up_in_moved_store(aws, cluster)
@@ -136,23 +138,30 @@ def test_the_event_waits_for_the_spec(aws, cluster, seconds, hangs):
     assert aws.ec2.volumes[cluster.volumes["main/a"]].volume_type == "io2"
 
 
-def test_a_plan_does_not_wait_for_a_spec_that_is_denied(aws, cluster):
+@pytest.mark.parametrize(("failure", "seconds_max"), [("denied", 10), ("unavailable", 150), ("hangs", 400)])
+def test_the_wait_for_the_spec_ends(aws, cluster, failure, seconds_max):
     back_up_in_moved_store(aws, cluster)
-    deny(aws, "s3:GetObject", "*/cluster-completed.spec")
+    if failure == "denied":
+        deny(aws, "s3:GetObject", "*/cluster-completed.spec")
+    else:
+        fail_downloads(aws, file="cluster-completed.spec", hangs=failure == "hangs")
     began = aws.now
     assert "cluster-completed.spec is ignored" in plan(aws, cluster)["text"]
-    assert aws.now - began < timedelta(seconds=10)
+    assert aws.now - began < timedelta(seconds=seconds_max)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", ["", "cluster-completed.spec"])
-def test_a_daily_run_ends_its_drill_if_downloads_get_no_answer(aws, cluster, file):
+def test_a_daily_run_ends_its_drill_if_downloads_get_no_answer(aws, file):
+    cluster = aws.cluster()
+    cluster.write_control_files("my-kops-state")
+    aws.take_usual_time()
     aws.invoke("converge", {})
     aws.advance(hours=24)
     back_up_in_moved_store(aws, cluster)
     fail_downloads(aws, file=file, hangs=True)
     aws.invoke("restore", SCHEDULED_EVENT, settings={"DRILL_INTERVAL_DAYS": "7"})
-    assert calls_of(aws, "LockSnapshot") and calls_of(aws, "DeleteVolume")
+    assert calls_of(aws, "LockSnapshot") and len(calls_of(aws, "DeleteVolume")) == 6
 
 
 def test_a_backup_that_arrives_slowly_gets_through(aws, cluster):

@@ -79,7 +79,7 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
         text += &format!("\nThe alert topic wasn't told of it: {}", problem.text(event, shell));
     }
     if change.accepted.data.is_some() {
-        text += &match plan::check(context, &Event::new(Action::Plan, cluster)).await {
+        text += &match plan::check(context, &Event::new(Action::Check, cluster)).await {
             Ok((check, _)) => format!("\n{}", context.report(Action::Check).of_check(&check).text),
             Err(problem) => format!("\nIts check has failed: {}", problem.text(event, shell)),
         };

@@ -35,6 +35,9 @@ use crate::obstacles;
 
 /// New control-plane nodes can't boot without the state store, so it costs no time to wait for it a little.
 const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
+/// One download that gets no answer outlasts that minute, so a restore waits this long for such a spec. A check and a
+/// drill don't, because a daily run has no time for it. Test: `test_a_daily_run_ends_its_drill_if_downloads_get_no_answer`.
+const SPEC_AWAITED: SignedDuration = SignedDuration::from_mins(5);
 
 /// Makes a plan, and keeps it in the record of plans, so that somebody can apply it.
 pub async fn make_and_keep(context: Context<'_>, event: &Event) -> Result<(Plan, Option<OpenBackup>), Problem> {
@@ -59,7 +62,11 @@ pub async fn make(context: Context<'_>, event: &Event) -> Result<(Plan, Option<O
 ///
 /// If there is no such cluster, or if the check can't be recorded.
 pub async fn check(context: Context<'_>, event: &Event) -> Result<(Check, Option<OpenBackup>), Problem> {
-    let purpose = if event.action == Action::Drill { Purpose::Drill } else { Purpose::Restore };
+    let purpose = match event.action {
+        Action::Drill => Purpose::Drill,
+        Action::Check => Purpose::Check,
+        _ => Purpose::Restore,
+    };
     let event = event.as_plan();
     let began_at = Timestamp::now();
     let attempt = || Box::pin(attempt(context, &event, purpose, began_at));
@@ -94,6 +101,7 @@ pub async fn still_fails(context: Context<'_>, check: &Check) -> bool {
 enum Purpose {
     Restore,
     Drill,
+    Check,
     /// To see whether a refusal still holds. It relies on what was found in earlier backups, so it must not be applied.
     Recheck,
 }
@@ -118,6 +126,10 @@ async fn attempt(
     if awaits_download && let Some(error) = catalog.state_store.errors().find(|error| error.is_transient) {
         return Err(error.clone().into());
     }
+    let awaits_spec = purpose == Purpose::Restore && Timestamp::now() < began_at + SPEC_AWAITED;
+    if awaits_spec && let Some(error) = catalog.state_store.unanswered_spec() {
+        return Err(error.clone().into());
+    }
     if !catalog.has_volumes
         && let ClusterState::Deleted(deletion) = catalog.health().await?.state()
     {
@@ -126,7 +138,7 @@ async fn attempt(
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
     let read = match purpose {
-        Purpose::Restore | Purpose::Drill => read_source(context, &mut catalog, event).await,
+        Purpose::Restore | Purpose::Drill | Purpose::Check => read_source(context, &mut catalog, event).await,
         Purpose::Recheck => known_source(aws, &mut catalog).await.map(|source| (source, Vec::new(), None)),
     };
     // After a failed download, `read` may have an older backup, or a false `NoBackup`. If it has one of kops, that was

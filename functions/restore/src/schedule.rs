@@ -286,7 +286,7 @@ async fn review_check(
         && (lacks_evidence(check, &found.volumes, created_at.max(restored_at), now)
             || may_be_solved(context, check, now).await?)
     {
-        plan::check(context, &Event::new(Action::Plan, cluster)).await?;
+        plan::check(context, &Event::new(Action::Check, cluster)).await?;
     }
     Ok(())
 }
@@ -325,7 +325,7 @@ async fn daily_run(
         return Ok(());
     }
 
-    let (check, mut backup) = plan::check(context, &Event::new(Action::Plan, cluster)).await?;
+    let (check, mut backup) = plan::check(context, &Event::new(Action::Check, cluster)).await?;
     let refusal = check.outcome.as_ref().err().map(Problem::kind);
     run.has_no_backup = refusal == Some(ErrorKind::NoBackup);
     // The lock reads another backup, which needs room on the disk. A drill can open this one again.

@@ -84,6 +84,14 @@ impl StateStore {
         self.failure.as_ref().filter(|error| error.is_transient)
     }
 
+    /// The error if S3 hasn't answered a call for kops's spec.
+    pub fn unanswered_spec(&self) -> Option<&AwsError> {
+        self.warnings.iter().find_map(|warning| match warning {
+            StateStoreWarning::SpecUnread(Some(error)) if error.is_transient && error.code.is_none() => Some(error),
+            _ => None,
+        })
+    }
+
     /// Checks that new control-plane nodes can boot, and that the backups are those of this cluster.
     ///
     /// # Errors
