@@ -36,7 +36,8 @@ use crate::obstacles;
 /// New control-plane nodes can't boot without the state store, so it costs no time to wait for it a little.
 const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
 /// One download that gets no answer outlasts that minute, so a restore waits this long for such a spec. A check and a
-/// drill don't, because a daily run has no time for it. Test: `test_a_daily_run_ends_its_drill_if_downloads_get_no_answer`.
+/// drill don't, because a daily run has no time for it.
+/// Test: `test_a_daily_run_ends_its_drill_if_downloads_get_no_answer`.
 const SPEC_AWAITED: SignedDuration = SignedDuration::from_mins(5);
 
 /// Makes a plan, and keeps it in the record of plans, so that somebody can apply it.
