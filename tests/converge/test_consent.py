@@ -1,6 +1,7 @@
 """The changes that converge only makes after a person has agreed. test_converge.py has the adoption."""
 
 import json
+import re
 
 import pytest
 
@@ -8,6 +9,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.command import CTRL_C, QUESTION_OF_CONVERGE, without_control_codes
 from harness.emulated_aws.other_services import POLICY_FOR_DLM
 from harness.invariants import event_to_agree, run_commands
+from harness.terraform import create_unmanaged_policy
 
 APPLY = {"action": "apply"}
 PLAN = {"action": "plan"}
@@ -231,3 +233,80 @@ def test_the_stack_of_another_region_undoes_nothing(aws, policy, monkeypatch):
         event = event_to_agree(aws.invoke("converge", PLAN, settings=settings)) if agrees else {}
         aws.invoke("converge", event, settings=settings)
         assert (boundary(aws), permissions(aws)) == (first, before)
+
+
+def shown_actions(text):
+    """The actions of the IAM policy in a text, before and after the change."""
+    return [{*re.findall(r"ec2:\w+", document)} for document in re.search(" document: (.*) → (.*)", text).groups()]
+
+
+@pytest.mark.parametrize("where", ["plan", "response", "alert"])
+def test_both_iam_documents_are_shown_with_all_their_actions(aws, policy, where):
+    ours, theirs = {*permissions(aws), "ec2:CreateTags"}, {"ec2:CreateSnapshot", "ec2:DescribeInstances"}
+    document = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": [*theirs], "Resource": "*"}]}
+    arn = f"arn:aws:iam::{aws.account}:policy/dlm-policy"
+    aws.boto("iam").create_policy_version(PolicyArn=arn, PolicyDocument=json.dumps(document), SetAsDefault=True)
+    texts = {
+        "plan": aws.invoke("converge", PLAN)["text"],
+        "response": aws.invoke("converge", SCHEDULED_EVENT)["text"],
+        "alert": aws.messages[0]["message"],
+    }
+    assert shown_actions(texts[where]) == [theirs, ours]
+    assert {*permissions(aws), "ec2:CreateTags"} == ours and len(ours) == 14
+
+
+def test_a_new_iam_policy_is_shown_for_an_existing_role(aws):
+    create_unmanaged_policy(aws)
+    asked = aws.command("converge", typed="yes\n").stdout
+    shown = re.search(r'create iam-policy "dlm-policy" document: \(none\) → (\S+)', words(asked))[1]
+    assert {*re.findall(r"ec2:\w+", shown)} == {*permissions(aws), "ec2:CreateTags"}
+
+
+def test_the_first_alert_of_a_new_account_has_no_document(aws):
+    aws.invoke("converge", SCHEDULED_EVENT)
+    [alert] = aws.messages
+    assert "create iam-policy" in alert["message"] and "document" not in alert["message"]
+
+
+def test_the_age_of_an_added_schedule_is_shown(aws):
+    policy = create_unmanaged_policy(aws, RetainRule={"Interval": 2, "IntervalUnit": "WEEKS"})
+    aws.settings["HOURLY_RETAIN_COUNT"] = "72"
+    text = aws.invoke("converge", PLAN)["text"]
+    assert "Hourly etcd snapshots, retain_rule.interval: (none) → 3\n" in text
+    assert "Hourly etcd snapshots, retain_rule.interval_unit: (none) → DAYS\n" in text
+    aws.plan_and_converge()
+    assert policy.details["Schedules"][1]["RetainRule"] == {"Interval": 3, "IntervalUnit": "DAYS"}
+
+
+@pytest.mark.parametrize("has_other_policy", [True, False])
+def test_a_plan_that_creates_the_policy_tells_of_locks(aws, has_other_policy):
+    locks = "will begin to lock snapshots"
+    if has_other_policy:
+        create_unmanaged_policy(aws).description = "backups"
+    assert locks in aws.invoke("converge", PLAN)["text"]
+    assert locks not in aws.invoke("converge", PLAN, settings={"SNAPSHOT_LOCK": "none"})["text"]
+    assert locks not in aws.plan_and_converge()["text"]
+    assert locks not in aws.invoke("converge", PLAN)["text"]
+
+
+@pytest.mark.parametrize("field", ["target_tags", "tags_to_add", "tag managed-by", "cron_expression"])
+def test_no_value_of_a_policy_gets_a_line_of_its_own(aws, policy, field):
+    command = "\naws s3 rb s3://my-kops-state --force\n"
+    match field:
+        case "target_tags":
+            policy.details["TargetTags"] = [{"Key": "a", "Value": command}]
+        case "tags_to_add":
+            daily(policy)["TagsToAdd"] = [{"Key": command, "Value": "b"}]
+        case "tag managed-by":
+            policy.tags["managed-by"] = command
+        case "cron_expression":
+            # DLM's pattern only forbids the line feed.
+            daily(policy)["CreateRule"] = {"CronExpression": f"cron({command})".replace("\n", "\r")}
+    [line] = [line for line in aws.invoke("converge", PLAN)["text"].splitlines() if " → " in line and "s3 rb" in line]
+    assert f"{field}: " in line
+
+
+def test_a_long_list_of_tags_is_shown_whole(aws, policy):
+    tags = [f"tag-{number}={'x' * 200}" for number in range(10)]
+    text = aws.invoke("converge", PLAN, settings={"TAGS_TO_ADD": ",".join(tags)})["text"]
+    assert all(tag in text for tag in tags)

@@ -5,7 +5,7 @@ use std::fmt;
 use aws_sdk_dlm::types::Tag;
 use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy, our_schedule, pairs};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
-use etcd_backup_core::format::list;
+use etcd_backup_core::format::{list, sanitize};
 use etcd_backup_core::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub struct ResourceChange {
     pub operation: Operation,
     pub resource: Resource,
     pub name: String,
-    /// Empty if the resource doesn't exist.
+    /// Empty if the resource doesn't exist, except for a new IAM policy of an existing role.
     pub differences: Vec<Difference>,
 }
 
@@ -70,19 +70,34 @@ pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<R
         let actual_boundary = boundary.as_ref().and(role.permissions_boundary.as_ref());
         differences(role_fields(&role.trust, actual_boundary), role_fields(&desired.trust, boundary.as_ref()))
     });
-    let document = |document| vec![("document".to_owned(), normalized(document, &desired.unused_actions).to_string())];
-    let iam_policy =
-        actual.iam_policy.as_ref().map(|actual| differences(document(actual), document(&desired.iam_policy)));
     let is_attached = actual.role.is_some() && actual.attached_policies.contains(&desired.iam_policy_arn);
     let attachment = format!("{}/{IAM_POLICY_NAME}", settings.role_name);
     let dlm_policy = actual.dlm_policies.first().map(|policy| policy_differences(policy, desired));
     let changes = [
         change(Resource::IamRole, &settings.role_name, role),
-        change(Resource::IamPolicy, IAM_POLICY_NAME, iam_policy),
+        iam_policy_change(actual, desired),
         change(Resource::IamAttachment, &attachment, is_attached.then(Vec::new)),
         change(Resource::DlmPolicy, DLM_POLICY_DESCRIPTION, dlm_policy),
     ];
     changes.into_iter().flatten().collect()
+}
+
+/// Unused actions are no reason for a change. But a change writes them, so it shows both documents whole.
+fn iam_policy_change(actual: &Actual, desired: &Desired) -> Option<ResourceChange> {
+    let used = |document| normalized(document, &desired.unused_actions);
+    let operation = match &actual.iam_policy {
+        None => Operation::Create,
+        Some(document) if used(document) == used(&desired.iam_policy) => return None,
+        Some(_) => Operation::Update,
+    };
+    let document = Difference {
+        field: "document".to_owned(),
+        actual: text(actual.iam_policy.as_ref().map(|document| normalized(document, &[]))),
+        desired: normalized(&desired.iam_policy, &[]).to_string(),
+    };
+    let is_new_account = actual.iam_policy.is_none() && actual.role.is_none();
+    let differences = if is_new_account { Vec::new() } else { vec![document] };
+    Some(ResourceChange { operation, resource: Resource::IamPolicy, name: IAM_POLICY_NAME.to_owned(), differences })
 }
 
 /// `differences` is `None` if the resource doesn't exist.
@@ -157,7 +172,7 @@ fn policy_fields(policy: &Policy) -> Fields {
     let details = &policy.details;
     let tag = MANAGED_BY.0;
     let mut fields = vec![
-        (format!("tag {tag}"), text(policy.tags.get(tag))),
+        (format!("tag {tag}"), text(policy.tags.get(tag).map(|value| sanitize(value)))),
         ("state".to_owned(), policy.state.clone()),
         ("execution_role_arn".to_owned(), policy.role_arn.clone()),
         ("target_tags".to_owned(), tag_list(details.target_tags())),
@@ -167,15 +182,17 @@ fn policy_fields(policy: &Policy) -> Fields {
         let create = schedule.and_then(|schedule| schedule.create_rule());
         let interval = create.and_then(|rule| rule.interval());
         let times = create.map(|rule| rule.times().join(", "));
-        let cron_expression = create.and_then(|rule| rule.cron_expression());
-        let count = schedule.and_then(|schedule| schedule.retain_rule()?.count());
+        let cron_expression = create.and_then(|rule| rule.cron_expression()).map(sanitize);
+        let retain = schedule.and_then(|schedule| schedule.retain_rule());
         let copy_tags = schedule.and_then(|schedule| schedule.copy_tags());
         let tags_to_add = schedule.map(|schedule| schedule.tags_to_add());
         let of_schedule = [
             ("create_rule.interval", text(interval)),
             ("create_rule.times", text(times)),
             ("create_rule.cron_expression", text(cron_expression)),
-            ("retain_rule.count", text(count)),
+            ("retain_rule.count", text(retain.and_then(|rule| rule.count()))),
+            ("retain_rule.interval", text(retain.and_then(|rule| rule.interval()))),
+            ("retain_rule.interval_unit", text(retain.and_then(|rule| rule.interval_unit()))),
             ("copy_tags", text(copy_tags)),
             ("tags_to_add", tag_list(tags_to_add.unwrap_or_default())),
         ];
@@ -185,7 +202,7 @@ fn policy_fields(policy: &Policy) -> Fields {
 }
 
 fn tag_list(tags: &[Tag]) -> String {
-    text(Some(list(pairs(tags).into_iter().map(|(key, value)| format!("{key}={value}")))))
+    text(Some(list(pairs(tags).into_iter().map(|(key, value)| sanitize(&format!("{key}={value}"))))))
 }
 
 fn text(value: Option<impl ToString>) -> String {

@@ -86,7 +86,7 @@ impl Response {
         }
         if let Some(mode) = desired.snapshot_lock
             && action == Action::Plan
-            && actual.dlm_policies.first().is_some_and(|policy| !policy.is_adopted())
+            && actual.dlm_policies.first().is_none_or(|policy| !policy.is_adopted())
         {
             text += &locks_will_begin(mode);
         }

@@ -96,6 +96,7 @@ fn missing_resources_are_created() {
     insta::assert_snapshot!(plan(|actual| actual.iam_policy = None), @r#"
     To change:
       create iam-policy "dlm-policy"
+        document: (none) → {"Statement":[{"Action":"ec2:CreateTags","Effect":"Allow","Resource":"arn:aws:ec2:*::snapshot/*"},{"Action":["ec2:CreateSnapshot","ec2:CreateSnapshots","ec2:DeleteSnapshot","ec2:DescribeAvailabilityZones","ec2:DescribeFastSnapshotRestores","ec2:DescribeInstances","ec2:DescribeSnapshotAttribute","ec2:DescribeSnapshotTierStatus","ec2:DescribeSnapshots","ec2:DescribeVolumes","ec2:DisableFastSnapshotRestores","ec2:EnableFastSnapshotRestores","ec2:ModifySnapshotTier"],"Effect":"Allow","Resource":"*"}],"Version":"2012-10-17"}
     "#);
     insta::assert_snapshot!(plan(|actual| actual.attached_policies.clear()), @r#"
     To change:
@@ -104,6 +105,8 @@ fn missing_resources_are_created() {
     insta::assert_snapshot!(plan(|actual| actual.dlm_policies.clear()), @r#"
     To change:
       create dlm-policy "etcd data lifecycle policy"
+
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
     "#);
 }
 
@@ -197,7 +200,7 @@ fn iam_documents_are_compared_by_their_meaning() {
     }), @r#"
     To change:
       update iam-policy "dlm-policy"
-        document: {"Statement":[{"Action":"ec2:CreateSnapshot","Effect":"Allow","Resource":"*"},{"Action":"ec2:CreateTags","Effect":"Allow","Resource":"arn:aws:ec2:*::snapshot/*"}],"Version":"2012-10-17"} → {"Statement":[{"Action":"ec2:CreateTags","Effect":"Allow","Resource":"arn:aws:ec2:*::snapshot/*"},{"Action":["ec2:CreateSnapshot","ec2:DeleteSnapshot","ec2:DescribeSnapshots","ec2:DescribeVolumes"],"Effect":"Allow","Resource":"*"}],"Version":"2012-10-17"}
+        document: {"Statement":[{"Action":"ec2:CreateSnapshot","Effect":"Allow","Resource":"*"},{"Action":"ec2:CreateTags","Effect":"Allow","Resource":"arn:aws:ec2:*::snapshot/*"}],"Version":"2012-10-17"} → {"Statement":[{"Action":"ec2:CreateTags","Effect":"Allow","Resource":"arn:aws:ec2:*::snapshot/*"},{"Action":["ec2:CreateSnapshot","ec2:CreateSnapshots","ec2:DeleteSnapshot","ec2:DescribeAvailabilityZones","ec2:DescribeFastSnapshotRestores","ec2:DescribeInstances","ec2:DescribeSnapshotAttribute","ec2:DescribeSnapshotTierStatus","ec2:DescribeSnapshots","ec2:DescribeVolumes","ec2:DisableFastSnapshotRestores","ec2:EnableFastSnapshotRestores","ec2:ModifySnapshotTier"],"Effect":"Allow","Resource":"*"}],"Version":"2012-10-17"}
     "#);
     insta::assert_snapshot!(plan(|actual| {
         let trust = &mut actual.role.as_mut().unwrap().trust;
@@ -468,6 +471,8 @@ fn without_consent_the_plan_says_how_to_continue() {
 
     Warning: There is another DLM policy for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right description, and see what would change:
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && etcd-backup converge --region eu-west-2
+
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
     This waits for your consent:
     - converge takes snapshots beside the other DLM policy, so volumes may get each one twice.
