@@ -8,6 +8,7 @@ import pytest
 
 from harness.invariants import run_commands
 from harness.lambda_runtime import FunctionError
+from harness.terraform import create_unmanaged_policy
 
 ROLE_ARN = "arn:aws:iam::123456789012:role/dlm-lifecycle-role"
 IAM_POLICY_ARN = "arn:aws:iam::123456789012:policy/dlm-policy"
@@ -222,9 +223,28 @@ def test_a_policy_with_our_tag_is_preferred(aws):
         Tags={"managed-by": "etcd-backup"},
     )["PolicyId"]
     answer = aws.invoke("converge", {})
-    assert (answer["outcome"], answer["policy_id"]) == ("unchanged", tagged)
+    assert (changes(answer), answer["policy_id"]) == (["update dlm-policy description"], tagged)
     [warning] = answer["warnings"]
     assert policy.id in warning
+
+
+def test_a_managed_policy_gets_its_description_back(aws):
+    aws.invoke("converge", {})
+    policy = only_policy(aws)
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, Description="renamed")
+    for _ in range(2):
+        aws.invoke("converge", SCHEDULE)
+    [message] = aws.messages
+    assert "description: renamed → etcd data lifecycle policy" in message["message"]
+    assert policy.description == "etcd data lifecycle policy"
+
+
+def test_a_policy_without_our_tag_keeps_its_description(aws):
+    theirs = create_unmanaged_policy(aws)
+    theirs.description = "backups"
+    before = copy.deepcopy(theirs)
+    aws.invoke("converge", SCHEDULE)
+    assert aws.plan_and_converge()["policy_id"] != theirs.id and theirs == before
 
 
 def test_the_role_of_the_dlm_console_can_be_used(aws):

@@ -1,26 +1,32 @@
-"""Gives converge random DLM policies and settings. Without consent, no snapshot may be deleted sooner than before.
+"""Gives converge random roles, policies and settings. The oracles know nothing of converge's rules.
 
-The oracle knows nothing of converge's rule. It lists the runs of each schedule, and finds the one that deletes each
-snapshot.
+Without consent, no snapshot may be deleted sooner than before. That oracle lists the runs of each schedule, and finds
+the one that deletes each snapshot.
+
+With consent, converge may only write what its plan has shown. That oracle compares all that IAM and DLM return.
 
 SCENARIOS=50 .venv/bin/python -m pytest tests/converge/test_random_policies.py
 """
 
 import copy
+import json
 import os
 import random
+import re
 from datetime import timedelta
 
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
 from harness.emulated_aws.dlm import next_run
+from harness.emulated_aws.other_services import POLICY_FOR_DLM
 from harness.invariants import event_to_agree
 
 pytestmark = pytest.mark.slow
 
 SCENARIOS = int(os.environ.get("SCENARIOS", "8"))
 POLICIES = 40
+ACCOUNTS = 15
 OURS = ["Daily 2 week etcd snapshots", "Hourly etcd snapshots"]
 INTERVALS = [1, 2, 3, 4, 6, 8, 12, 24]
 COUNTS = [2, 3, 7, 13, 14, 15, 24, 28, 30, 56, 1000]
@@ -135,3 +141,152 @@ def test_without_consent_no_snapshot_is_deleted_sooner(aws, seed):
         assert aws.invoke("converge", {"action": "plan"})["outcome"] == "unchanged"
         earlier_plan = plan if "plan_id" in plan else earlier_plan
     assert shortened > POLICIES / 8 and corrected > POLICIES / 2
+
+
+def some(rng, values):
+    return [value for value in values if rng.random() < 0.5]
+
+
+def document_of(statements):
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
+
+
+def random_permissions(rng):
+    needed = ["CreateSnapshot", "DeleteSnapshot", "DescribeSnapshots", "DescribeVolumes"]
+    others = ["CopySnapshot", "CreateSnapshots", "DescribeInstances", "ModifySnapshotAttribute", "ModifySnapshotTier"]
+    actions = [f"ec2:{name}" for name in needed[: rng.choice([1, 4, 4])] + some(rng, others)]
+    tagging = {"Effect": "Allow", "Action": "ec2:CreateTags", "Resource": "arn:aws:ec2:*::snapshot/*"}
+    keys = {"Sid": "Keys", "Effect": "Allow", "Action": "kms:Decrypt", "Resource": "*"}
+    return document_of([{"Effect": "Allow", "Action": actions, "Resource": "*"}, tagging, *some(rng, [keys])])
+
+
+def create_random_role(aws, rng, name, boundaries):
+    principals = [{"Service": "dlm.amazonaws.com"}, *some(rng, [{"AWS": "111111111111"}])]
+    trust = document_of([{"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": one} for one in principals])
+    boundary = rng.choice([{}, *({"PermissionsBoundary": arn} for arn in boundaries)])
+    iam = aws.boto("iam")
+    arn = iam.create_role(RoleName=name, AssumeRolePolicyDocument=trust, **boundary)["Role"]["Arn"]
+    if rng.random() < 0.5:
+        iam.put_role_policy(RoleName=name, PolicyName="inline", PolicyDocument=random_permissions(rng))
+    return arn
+
+
+def create_random_resources(aws, rng):
+    iam, aws.role_assumable_after_seconds = aws.boto("iam"), 0
+    limit = iam.create_policy(PolicyName="limit", PolicyDocument=random_permissions(rng))["Policy"]["Arn"]
+    aws.settings |= random_settings(rng) | {"PERMISSIONS_BOUNDARY": rng.choice(["", "", "none", "limit"])}
+    name = rng.choice(["dlm-lifecycle-role", "dlm-lifecycle-role", "other"])
+    role_arn = create_random_role(aws, rng, name, [POLICY_FOR_DLM, limit])
+    if rng.random() < 0.7:
+        arn = iam.create_policy(PolicyName="dlm-policy", PolicyDocument=random_permissions(rng))["Policy"]["Arn"]
+        if rng.random() < 0.8:
+            iam.attach_role_policy(RoleName=name, PolicyArn=arn)
+    tags = [{"Key": "k8s.io/role/master", "Value": "1"}, {"Key": "team", "Value": "platform"}]
+    rules = {
+        "CopyTags": True,
+        "TagsToAdd": tags[1:],
+        "ShareRules": [{"TargetAccounts": ["111111111111"]}],
+        "FastRestoreRule": {"Count": 1, "AvailabilityZones": ["eu-west-2a"]},
+    }
+    schedules = [schedule | dict(some(rng, rules.items())) for schedule in random_schedules(rng)]
+    aws.boto("dlm").create_lifecycle_policy(
+        Description=rng.choice(["etcd data lifecycle policy", "etcd data lifecycle policy", "backups"]),
+        ExecutionRoleArn=role_arn,
+        State=rng.choice(["ENABLED", "DISABLED"]),
+        PolicyDetails={"ResourceTypes": ["VOLUME"], "TargetTags": tags[: rng.choice([1, 2])], "Schedules": schedules},
+        Tags=rng.choice([{"managed-by": "etcd-backup"}, {"team": "platform"}]),
+    )
+
+
+def meaning(value):
+    """In IAM, neither a `Sid` nor the order of a list matters, and a list of one is that one."""
+    if isinstance(value, dict):
+        return {key: meaning(inner) for key, inner in sorted(value.items()) if key != "Sid"}
+    if isinstance(value, list):
+        return meaning(value[0]) if len(value) == 1 else sorted(map(meaning, value), key=str)
+    return value
+
+
+def flat(value, path=""):
+    """Each value by its path. Schedules go by their names, and DLM returns 0 or [] for what isn't set."""
+    if path.endswith("/Schedules"):
+        value = {schedule["Name"]: schedule for schedule in value}
+    if isinstance(value, dict):
+        return {at: leaf for key, inner in value.items() for at, leaf in flat(inner, f"{path}/{key}").items()}
+    if isinstance(value, list):
+        items = (f"{one['Key']}={one['Value']}" if "Key" in one else str(one) for one in value)
+        return {path: ", ".join(sorted(items))} if value else {}
+    return {path: json.dumps(value, default=str).strip('"')} if value is False or value != 0 else {}
+
+
+def read_resources(aws):
+    """The values of each role and policy, by the kind of resource and its id."""
+    iam, dlm, resources = aws.boto("iam"), aws.boto("dlm"), {}
+    for name in (role["RoleName"] for role in iam.list_roles()["Roles"]):
+        role = iam.get_role(RoleName=name)["Role"]
+        documents = {"/TrustPolicy": meaning(role.pop("AssumeRolePolicyDocument"))}
+        for inline in iam.list_role_policies(RoleName=name)["PolicyNames"]:
+            documents[inline] = meaning(iam.get_role_policy(RoleName=name, PolicyName=inline)["PolicyDocument"])
+        role["PermissionsBoundary"] = role.get("PermissionsBoundary", {}).get("PermissionsBoundaryArn", 0)
+        resources["iam-role", name] = flat(role) | documents
+        attached = iam.list_attached_role_policies(RoleName=name)["AttachedPolicies"]
+        resources["iam-attachment", name] = {"attached": {policy["PolicyName"] for policy in attached}}
+    for policy in iam.list_policies(Scope="Local")["Policies"]:
+        version = iam.get_policy_version(PolicyArn=policy["Arn"], VersionId=policy["DefaultVersionId"])
+        resources["iam-policy", policy["PolicyName"]] = {"/Document": meaning(version["PolicyVersion"]["Document"])}
+    for id in (policy["PolicyId"] for policy in dlm.get_lifecycle_policies()["Policies"]):
+        resources["dlm-policy", id] = flat(dlm.get_lifecycle_policy(PolicyId=id)["Policy"])
+    return resources
+
+
+# What a plan implies: DLM's own records, our tags for a consent, and the name and the defaults of an added schedule.
+IMPLIED = re.compile(
+    r"/DateModified|/StatusMessage|/Tags/(managed-by|etcd-backup/allowed/.*)"
+    r"|/PolicyDetails/Schedules/[^/]*/(Name|CreateRule/IntervalUnit|CreateRule/Location)"
+)
+
+
+def is_shown(plan, kind, path, old, new):
+    """Whether the text has a line with both values, below this kind of resource, whose field is the path's end."""
+
+    def letters(text):
+        return re.sub(r"[^a-z0-9]", "", text.lower())
+
+    def read(text):
+        return None if text in ("(none)", "0") else meaning(json.loads(text)) if text.startswith("{") else text
+
+    lines = re.search(f"^  \\w+ {kind} .*((\n    .*)*)", plan["text"], re.MULTILINE)
+    return any(
+        letters(path).endswith(letters(field)) and (read(actual), read(desired)) == (old, new)
+        for field, actual, desired in re.findall("(.*?): (.*) → (.*)", lines[1] if lines else "")
+    )
+
+
+@pytest.mark.parametrize("seed", range(SCENARIOS))
+def test_with_consent_only_what_was_shown_is_written(aws, seed):
+    rng, changed = random.Random(seed), set()
+    for _ in range(ACCOUNTS):
+        aws.reset()
+        create_random_resources(aws, rng)
+        before = read_resources(aws)
+        plan = aws.invoke("converge", {"action": "plan"})
+        aws.invoke("converge", event_to_agree(plan))
+        after = read_resources(aws)
+        assert before.keys() <= after.keys()
+        # A new IAM policy changes what an existing role may do.
+        if ("iam-role", "dlm-lifecycle-role") in before:
+            before.setdefault(("iam-policy", "dlm-policy"), {})
+        removed = re.findall('The settings remove the schedule "(.*)"', plan["text"])
+
+        for (kind, id), values in before.items():
+            for path in values.keys() | after[kind, id].keys():
+                old, new = values.get(path), after[kind, id].get(path)
+                if old == new or IMPLIED.fullmatch(path) or new is None and {*removed} & {*path.split("/")}:
+                    continue
+                changed.add(kind)
+                if kind == "iam-attachment":
+                    assert old < new and all(f'create {kind} "{id}/{name}"' in plan["text"] for name in new - old)
+                else:
+                    assert is_shown(plan, kind, path, old, new), f"{path}: {old} → {new}\n{plan['text']}"
+    # A converge that changes nothing would pass so far.
+    assert changed == {"iam-role", "iam-policy", "iam-attachment", "dlm-policy"}

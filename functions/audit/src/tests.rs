@@ -57,6 +57,7 @@ fn healthy(members: &str) -> Account {
     };
     let policy = Policy {
         id: "policy-1".to_owned(),
+        description: String::new(),
         state: "ENABLED".to_owned(),
         status_message: String::new(),
         created: Timestamp::UNIX_EPOCH,

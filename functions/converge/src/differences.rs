@@ -150,6 +150,7 @@ fn normalized(document: &Value, unused: &[&str]) -> Value {
 /// Compares everything in the policy. The list of fields is only for people.
 fn policy_differences(actual: &Policy, desired: &Desired) -> Vec<Difference> {
     let mut wanted = Policy {
+        description: DLM_POLICY_DESCRIPTION.to_owned(),
         state: ENABLED.to_owned(),
         role_arn: desired.role_arn.clone(),
         details: desired.details.clone(),
@@ -173,6 +174,7 @@ fn policy_fields(policy: &Policy) -> Fields {
     let tag = MANAGED_BY.0;
     let mut fields = vec![
         (format!("tag {tag}"), text(policy.tags.get(tag).map(|value| sanitize(value)))),
+        ("description".to_owned(), sanitize(&policy.description)),
         ("state".to_owned(), policy.state.clone()),
         ("execution_role_arn".to_owned(), policy.role_arn.clone()),
         ("target_tags".to_owned(), tag_list(details.target_tags())),

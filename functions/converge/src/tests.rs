@@ -3,6 +3,7 @@
 use aws_sdk_dlm::types::{CreateRule, CrossRegionCopyRule, Parameters, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy};
 use etcd_backup_aws::iam::Role;
+use etcd_backup_core::dlm::DLM_POLICY_DESCRIPTION;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;
@@ -45,6 +46,7 @@ fn converged() -> Actual {
         iam_policy: Some(desired.iam_policy),
         dlm_policies: vec![Policy {
             id: "policy-0a".to_owned(),
+            description: DLM_POLICY_DESCRIPTION.to_owned(),
             state: ENABLED.to_owned(),
             status_message: String::new(),
             created,

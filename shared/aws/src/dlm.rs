@@ -61,6 +61,7 @@ impl Stop {
 pub struct Policy {
     /// `policy-0123456789abcdef0`
     pub id: String,
+    pub description: String,
     /// `ENABLED`, `DISABLED` or `ERROR`.
     pub state: String,
     /// Why it is in this state.
@@ -255,6 +256,7 @@ fn read_policy(policy: LifecyclePolicy) -> Option<Policy> {
     }
     Some(Policy {
         id: policy.policy_id?,
+        description: policy.description.unwrap_or_default(),
         state: policy.state?.as_str().to_owned(),
         status_message: policy.status_message.unwrap_or_default(),
         created,
@@ -329,7 +331,7 @@ pub async fn create_policy(aws: &Aws, role_arn: &str, details: PolicyDetails) ->
     created.policy_id.ok_or_else(|| incomplete(OPERATION))
 }
 
-/// Enables a policy and replaces its role and details. Its description and tags stay.
+/// Enables a policy, gives it our description, and replaces its role and details. Its tags stay.
 ///
 /// # Errors
 ///
@@ -338,6 +340,7 @@ pub async fn update_policy(aws: &Aws, id: &str, role_arn: &str, details: PolicyD
     aws.dlm()
         .update_lifecycle_policy()
         .policy_id(id)
+        .description(DLM_POLICY_DESCRIPTION)
         .execution_role_arn(role_arn)
         .state(SettablePolicyStateValues::Enabled)
         .policy_details(details)

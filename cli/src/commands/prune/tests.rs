@@ -67,6 +67,7 @@ impl World {
         let daily = Schedule::builder().name(SCHEDULE_NAME).create_rule(CreateRule::builder().interval(24).build());
         let policy = Policy {
             id: "ours".to_owned(),
+            description: String::new(),
             state: String::new(),
             status_message: String::new(),
             created: NOW,
