@@ -21,6 +21,7 @@ pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
     ownership: Ownership,
+    is_role_open: bool,
     actual: &Actual,
     duplicate_tags: &[DuplicateTag],
     response: &Response,
@@ -47,11 +48,12 @@ pub fn alert(
             return Some(policy_was_created(invocation, response));
         }
         None if response.outcome != Outcome::Changed => {
+            let adopted = policy.filter(|ours| ours.is_adopted() && is_hour_of_alert)?;
             // The audit reports what waits in the DLM policy, but it doesn't read IAM.
-            let is_about_role =
-                policy.is_some_and(|ours| ours.is_adopted() && ours.awaiting_consent(settings).is_empty());
-            return (response.needs_decision && is_about_role && is_hour_of_alert)
-                .then(|| role_waits(invocation, response));
+            if response.needs_decision && adopted.awaiting_consent(settings).is_empty() {
+                return Some(role_waits(invocation, response));
+            }
+            return is_role_open.then(|| role_is_open(invocation, response));
         }
         None => "The etcd backup was not as configured.".to_owned(),
     };
@@ -125,6 +127,14 @@ fn role_waits(invocation: &Invocation, response: &Response) -> Alert {
         subject: invocation.subject("WARNING: a change of DLM's role needs consent"),
         text: response.text.clone(),
         next_steps: vec![DECIDE.into()],
+    }
+}
+
+fn role_is_open(invocation: &Invocation, response: &Response) -> Alert {
+    Alert {
+        subject: invocation.subject("WARNING: others can assume DLM's role"),
+        text: response.warnings.join("\n\n"),
+        next_steps: Vec::new(),
     }
 }
 

@@ -12,11 +12,11 @@ use etcd_backup_core::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 use crate::actual::Actual;
-use crate::desired::Desired;
+use crate::desired::{Desired, names_others};
 use crate::differences::{Operation, Resource, ResourceChange, changes};
 
 const ADOPTION: &str = "converge adopts resources that existed before it. If Terraform manages them, first remove them \
-    from its state. From then on, converge corrects them every hour, and only DLM can use the role.";
+    from its state. From then on, converge corrects them every hour";
 const SECOND_POLICY: &str = "converge takes snapshots beside the other DLM policy, so volumes may get each one twice.";
 
 /// An event that a person wrote.
@@ -65,6 +65,8 @@ pub struct Decision {
     pub has_consent: bool,
     /// The id of all changes, including those that need consent.
     pub plan_id: String,
+    /// Whether others than DLM can assume a role with our IAM policy, and not even consent would change that.
+    pub is_role_open: bool,
 }
 
 pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actual, event: &Event) -> Decision {
@@ -79,7 +81,11 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
     let mut needs_consent = Vec::from_iter((ownership == Ownership::OtherPolicy).then(|| SECOND_POLICY.to_owned()));
     let has_resources = policy.is_some() || actual.role.is_some() || actual.iam_policy.is_some();
     if ownership == Ownership::NeedsConsent || ownership == Ownership::OtherPolicy && has_resources {
-        needs_consent.push(ADOPTION.to_owned());
+        needs_consent.push(if with_consent.may_change_role {
+            format!("{ADOPTION}, and only DLM can use the role.")
+        } else {
+            format!("{ADOPTION}, except the role, which has another permissions boundary.")
+        });
     }
     needs_consent.extend(policy.iter().flat_map(|policy| policy.awaiting_consent(settings)));
     let granted = with_consent.export_actions.iter().filter(|action| !without_consent.export_actions.contains(action));
@@ -93,18 +99,14 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
 
     let is_of_role = |change: &ResourceChange| matches!(change.resource, Resource::IamRole | Resource::IamAttachment);
     safe_changes.retain(|change| without_consent.may_change_role || !is_of_role(change));
+    let is_role_open = !with_consent.may_change_role
+        && actual.attached_policies.contains(&with_consent.iam_policy_arn)
+        && actual.role.as_ref().is_some_and(|role| names_others(&role.trust));
     if !with_consent.may_change_role && all_changes.iter().any(is_of_role) {
         all_changes.retain(|change| !is_of_role(change));
-        let warning = advice!(
-            "The role {} isn't as DLM needs it, but converge may not change a role with another permissions boundary. \
-             If DLM works, you can leave it. Otherwise give the stack's parameter RoleName a new name, and converge \
-             creates a role of its own. That role gets none of this one's other policies, and by default may not use \
-             KMS.",
-            settings.role_name
-        )
-        .topic("security");
-        without_consent.warnings.push(warning.to_string());
-        with_consent.warnings.push(warning.to_string());
+        let warning = role_warning(&settings.role_name, is_role_open);
+        without_consent.warnings.push(warning.clone());
+        with_consent.warnings.push(warning);
     }
 
     // The changes don't list the values of a resource that is created, so the desired values count, too.
@@ -123,7 +125,26 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
     } else {
         (Action::Apply, without_consent, safe_changes)
     };
-    Decision { action, ownership, desired, changes, needs_consent, has_consent, plan_id }
+    Decision { action, ownership, desired, changes, needs_consent, has_consent, plan_id, is_role_open }
+}
+
+/// The warning about a role that differs, and that converge may not change.
+fn role_warning(name: &str, is_role_open: bool) -> String {
+    // A new `RoleName` would end the alert about an open role, but leave that role open.
+    let warning = if is_role_open {
+        advice!(
+            "The trust policy of the role {name} names others than DLM, but converge may not change a role with \
+             another permissions boundary. Unless they need the role, remove them in IAM."
+        )
+    } else {
+        advice!(
+            "The role {name} isn't as DLM needs it, but converge may not change a role with another permissions \
+             boundary. If DLM works, you can leave it. Otherwise give the stack's parameter RoleName a new name, and \
+             converge creates a role of its own. That role gets none of this one's other policies, and by default may \
+             not use KMS."
+        )
+    };
+    warning.topic("security").into()
 }
 
 fn ownership(actual: &Actual, changes: &[ResourceChange]) -> Ownership {

@@ -15,6 +15,8 @@ use crate::actual::Actual;
 /// The name of the IAM policy that allows DLM to take snapshots.
 pub const IAM_POLICY_NAME: &str = "dlm-policy";
 
+const DLM_SERVICE: &str = "dlm.amazonaws.com";
+
 /// The policy that AWS maintains for DLM's roles. `template.yaml` demands it as the boundary, unless another is set.
 const DEFAULT_BOUNDARY: &str = "service-role/AWSDataLifecycleManagerServiceRole";
 
@@ -125,9 +127,6 @@ fn boundary(
 
 /// Whether an IAM policy allows an action by its name, and without any limit.
 fn allows(document: Option<&Value>, action: &str) -> bool {
-    fn listed(value: &Value) -> &[Value] {
-        value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
-    }
     let statements = document.map(|document| listed(&document["Statement"])).unwrap_or_default();
     statements.iter().all(|statement| statement["Effect"] == "Allow")
         && statements.iter().any(|statement| {
@@ -135,6 +134,18 @@ fn allows(document: Option<&Value>, action: &str) -> bool {
                 && listed(&statement["Resource"]).contains(&json!("*"))
                 && statement["Condition"].is_null()
         })
+}
+
+/// Whether a trust policy has an `Allow` for any other principal than DLM alone.
+pub fn names_others(trust: &Value) -> bool {
+    let only_dlm = [json!({"Service": DLM_SERVICE}), json!({"Service": [DLM_SERVICE]})];
+    let statements = listed(&trust["Statement"]);
+    statements.iter().any(|statement| statement["Effect"] == "Allow" && !only_dlm.contains(&statement["Principal"]))
+}
+
+/// In an IAM document, a single value means the same as a list of one.
+fn listed(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
 /// The ARN of an IAM policy, whether it exists or not.
@@ -149,7 +160,7 @@ fn trust(partition: &str, account: &str) -> Value {
         "Version": "2012-10-17",
         "Statement": [{
             "Effect": "Allow",
-            "Principal": {"Service": "dlm.amazonaws.com"},
+            "Principal": {"Service": DLM_SERVICE},
             "Action": "sts:AssumeRole",
             "Condition": {
                 "StringEquals": {"aws:SourceAccount": account},

@@ -60,11 +60,12 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     if decision.has_consent && !decision.needs_consent.is_empty() {
         alert::announce_consent(&aws, &settings, &invocation, &decision.needs_consent).await;
     }
-    let ownership = decision.ownership;
+    let (ownership, is_role_open) = (decision.ownership, decision.is_role_open);
     let response = Response::new(decision, &event, &actual, policy_id, &invocation.shell);
     if is_from_aws
         && let Some(topic_arn) = &settings.alert_topic_arn
-        && let Some(alert) = alert::alert(&invocation, &settings, ownership, &actual, &duplicate_tags, &response)
+        && let Some(alert) =
+            alert::alert(&invocation, &settings, ownership, is_role_open, &actual, &duplicate_tags, &response)
     {
         sns::publish(&aws, topic_arn, &alert).await?;
     }

@@ -25,7 +25,7 @@ pub struct Response {
     policy_id: Option<String>,
     role_arn: String,
     changes: Vec<ResourceChange>,
-    warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Whether something waits for a person's consent. Then the text has the command for that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_decision: bool,
@@ -57,7 +57,7 @@ impl Response {
         policy_id: Option<String>,
         shell: &Shell,
     ) -> Self {
-        let Decision { action, ownership, desired, changes, needs_consent, has_consent, plan_id } = decision;
+        let Decision { action, ownership, desired, changes, needs_consent, has_consent, plan_id, .. } = decision;
         let (outcome, heading) = match action {
             _ if changes.is_empty() && needs_consent.is_empty() => (Outcome::Unchanged, "Nothing to change."),
             // A new rule to copy or share needs no change if an earlier rule has given the role its permission.
