@@ -9,7 +9,7 @@ import pytest
 from harness.cases import cases
 from harness.images import protokube_image, put_on, sound_image
 from harness.invariants import assert_runs_on, invoke_offered
-from harness.restore_helpers import apply, ask, calls_of, changes, deny, plan, refusal, stopped_at
+from harness.restore_helpers import apply, ask, calls_of, changes, deny, plan, refusal, stopped_at, when_first
 from harness.shell import blocks
 from harness.stack import STORE, Stack
 from harness.terraform import create_unmanaged_policy
@@ -195,7 +195,6 @@ def test_a_cluster_that_may_have_etcd_manager_is_refused_and_critical(aws, clust
             cluster.back_up()
         case "denied":
             deny(aws, "ebs:*", f"*/{cluster.back_up()['main/b']}")
-            cluster.back_up()
         case "spec":
             cluster.write_spec(STORE)
         case "invalid spec":
@@ -216,6 +215,20 @@ def test_a_cluster_that_may_have_etcd_manager_is_refused_and_critical(aws, clust
     assert "critical not_restorable" in findings_of(checked(aws, cluster), cluster)
     cluster.lose_volumes()
     refused(aws, cluster)
+
+
+def test_an_old_snapshot_that_is_deleted_while_the_others_are_read_changes_nothing(aws, cluster):
+    def expire_during_the_next_plan():
+        oldest = next(one.id for one in aws.ec2.snapshots.values() if one.volume_id == cluster.volumes["main/a"])
+        cluster.back_up()
+        when_first(aws, "ListSnapshotBlocks", lambda: aws.ec2.delete_snapshot(oldest))
+
+    expire_during_the_next_plan()
+    assert "warning not_restorable" in findings_of(checked(aws, cluster), cluster)
+    aws.advance(hours=1)
+    expire_during_the_next_plan()
+    cluster.lose_volumes()
+    assert aws.restore({"cluster": cluster.name})["stage"] == "done"
 
 
 def test_an_account_with_both_kinds_of_cluster_keeps_its_findings(aws, cluster):

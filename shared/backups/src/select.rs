@@ -189,12 +189,10 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
 fn is_run_by_protokube(backups: &Backups, store: &StateStore) -> bool {
     let of_protokube = Verification::Unreadable(SET_UP_BY_PROTOKUBE.to_owned());
     let newest = backups.all.iter().filter(|one| !one.is_pending).unique_by(|one| &one.member).collect_vec();
-    let mut unreadable = backups.known.values().filter(|found| matches!(found, Verification::Unreadable(_)));
     let has_store_problem = store.failure.is_some() || !store.warnings.is_empty();
     let has_files_of_newer_kops = store.spec.is_some() || store.backup_stores.iter().any(BackupStore::exists);
     !newest.is_empty()
         && newest.iter().all(|one| backups.known.get(&one.id) == Some(&of_protokube))
-        && unreadable.all(|found| *found == of_protokube)
         && !has_store_problem
         && !has_files_of_newer_kops
         && backups.accepted_cluster().is_none()
