@@ -8,7 +8,7 @@ import pytest
 from harness.invariants import assert_runs_on, run_commands, volumes_of
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.restore_helpers import apply, calls_of, changes, plan, refusal, small_cluster
-from harness.template import tags_known_to_restore
+from harness.template import policies, tags_known_to_restore
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
@@ -79,6 +79,29 @@ def test_a_restore_ends_with_its_rollback(aws, restore_rules, case):
     before = dict(tags)
     restore(aws, cluster, **({"copy": True} if is_unusual else {}))
     assert aws.ec2.tags[cluster.volumes["main/a"]].items() >= before.items()
+
+
+@pytest.mark.parametrize("case", ["room left", "50 tags", "47 tags of its own"])
+def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands(aws, case):
+    cluster = small_cluster(aws, kops="1.8" if case == "47 tags of its own" else "1.36")
+    tags, demanded = aws.ec2.tags[cluster.volumes["main/a"]], {"cost-center": "42", "team": "platform"}
+    if case == "47 tags of its own":
+        del tags["Name"]
+    of_kops = {*tags}
+    tags |= demanded
+    if case != "room left":
+        fill(tags)
+    own = {key: value for key, value in tags.items() if key not in of_kops}
+    denial = {"Effect": "Deny", "Action": "ec2:CreateSnapshot", "Resource": "*:snapshot/*"}
+    denials = [denial | {"Condition": {"Null": {f"aws:RequestTag/{key}": "true"}}} for key in demanded]
+    aws.allow("restore", [*policies("restore", aws.default_settings()), {"Statement": denials}])
+
+    first = restore(aws, cluster)
+    [call] = calls_of(aws, "CreateSnapshot")
+    written = {tag["Key"]: tag["Value"] for tag in call.parameters["TagSpecifications"][0]["Tags"]}
+    assert not first["warnings"] and own.items() <= written.items() and len(written) <= 50
+    assert written.keys() - own.keys() == {"KubernetesCluster", "etcd-backup/restore", "etcd-backup/member"}
+    restore(aws, cluster, backup=first["restore_id"])
 
 
 def test_an_old_volume_that_the_role_may_not_use_is_refused_in_the_plan(aws):

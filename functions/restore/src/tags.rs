@@ -133,12 +133,19 @@ fn unused(restore: &Restore) -> Tags {
 }
 
 /// The tags of the snapshot of a member's old volume. It has no etcd tag, so it is never chosen by itself.
-pub fn of_rollback(key: &MemberKey, restore: &Restore) -> Tags {
-    Tags::from([
+///
+/// It gets the volume's optional tags, because an organization may demand them. A volume has at least three tags that
+/// aren't optional, so these three fit.
+/// Test: `test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands`.
+pub fn of_rollback(key: &MemberKey, restore: &Restore, settings: &Settings) -> Tags {
+    let mut tags = restore.plan.members[key].new.as_ref().map(|new| new.tags.clone()).unwrap_or_default();
+    tags.retain(|key, _| is_optional(key, settings));
+    tags.extend([
         (tags::CLUSTER.to_owned(), restore.plan.cluster().to_string()),
         (tags::RESTORE.to_owned(), restore.id().to_string()),
         member_tag(key, restore),
-    ])
+    ]);
+    tags
 }
 
 fn member_tag(key: &MemberKey, restore: &Restore) -> (String, String) {

@@ -211,7 +211,8 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
             return [_on_ec2_resource(aws, call, id, {}) for id in parameters["InstanceIds"]]
         case "ec2" if call.operation == "CreateSnapshot":
             volume, tags = parameters["VolumeId"], _created_tags(parameters)
-            resources = [_on_ec2_resource(aws, call, volume, {}), Need(call.name, f"{snapshots}/*", {})]
+            new = Need(call.name, f"{snapshots}/*", _requested_tags({"Tags": tags}))
+            resources = [_on_ec2_resource(aws, call, volume, {}), new]
             return resources + _needs_of_new_tags(call.operation, f"{snapshots}/*", tags)
         case "ebs" if call.operation == "StartSnapshot":  # encryption_authorization_contract.json
             needs = [Need(call.name, f"{snapshots}/null", requested)]

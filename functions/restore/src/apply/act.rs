@@ -176,7 +176,7 @@ async fn snapshot_old_volumes(
 ) -> Result<(), AwsError> {
     for (key, member) in restore.plan.members.clone() {
         for volume in member.old.into_iter().filter(|old| volumes.contains(old)) {
-            let tags = tags::of_rollback(&key, restore);
+            let tags = tags::of_rollback(&key, restore, context.settings);
             let snapshot = ec2::create_snapshot(context.aws, &volume, &tags).await;
             if let Err(error) = snapshot.clone() {
                 if error.is_transient && restore.long_outage(Timestamp::now()).is_none() {
