@@ -85,6 +85,8 @@ def test_a_role_without_our_iam_policy_is_not_reported(aws, policy):
 def test_a_role_that_consent_would_correct_only_waits_for_that(aws, policy):
     aws.boto("iam").delete_role_permissions_boundary(**ROLE)
     assert alerts_of_a_day(aws) == ["WARNING: a change of DLM's role needs consent"] and warnings(aws) == []
+    aws.settings["RETAIN_COUNT"] = "2"  # The audit reports that something waits.
+    assert alerts_of_a_day(aws) == []
 
 
 def test_before_the_adoption_only_the_plan_warns_and_it_promises_no_closed_role(aws, policy):

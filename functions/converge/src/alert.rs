@@ -16,7 +16,7 @@ use crate::response::{Outcome, Response};
 
 const DECIDE: &str = "Decide as described above. Until then, this alert comes once a day.";
 
-/// The alert about changes, because somebody may have reduced the number of snapshots by hand.
+/// The alert about a change or a stop of DLM, or the daily one about what converge may not correct.
 pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
@@ -48,12 +48,16 @@ pub fn alert(
             return Some(policy_was_created(invocation, response));
         }
         None if response.outcome != Outcome::Changed => {
-            let adopted = policy.filter(|ours| ours.is_adopted() && is_hour_of_alert)?;
             // The audit reports what waits in the DLM policy, but it doesn't read IAM.
-            if response.needs_decision && adopted.awaiting_consent(settings).is_empty() {
-                return Some(role_waits(invocation, response));
-            }
-            return is_role_open.then(|| role_is_open(invocation, response));
+            let only_role_waits =
+                response.needs_decision && policy.is_some_and(|ours| ours.awaiting_consent(settings).is_empty());
+            return if !is_hour_of_alert || !policy.is_some_and(Policy::is_adopted) {
+                None
+            } else if only_role_waits {
+                Some(role_waits(invocation, response))
+            } else {
+                is_role_open.then(|| role_is_open(invocation, response))
+            };
         }
         None => "The etcd backup was not as configured.".to_owned(),
     };

@@ -65,7 +65,7 @@ pub struct Decision {
     pub has_consent: bool,
     /// The id of all changes, including those that need consent.
     pub plan_id: String,
-    /// Whether others than DLM can assume a role with our IAM policy, and not even consent would change that.
+    /// Whether the role has our IAM policy and trusts others than DLM, but has another boundary, so it stays that way.
     pub is_role_open: bool,
 }
 

@@ -82,12 +82,14 @@ pub fn changes(settings: &Settings, actual: &Actual, desired: &Desired) -> Vec<R
     changes.into_iter().flatten().collect()
 }
 
-/// Unused actions are no reason for a change. But a change writes them, so it shows both documents whole.
+/// The change of the IAM policy, with the present and the desired document.
+///
+/// The comparison ignores [`Desired::unused_actions`]. The text has them, because a change writes them too.
 fn iam_policy_change(actual: &Actual, desired: &Desired) -> Option<ResourceChange> {
-    let used = |document| normalized(document, &desired.unused_actions);
+    let without_unused = |document| normalized(document, &desired.unused_actions);
     let operation = match &actual.iam_policy {
         None => Operation::Create,
-        Some(document) if used(document) == used(&desired.iam_policy) => return None,
+        Some(document) if without_unused(document) == without_unused(&desired.iam_policy) => return None,
         Some(_) => Operation::Update,
     };
     let document = Difference {
@@ -95,8 +97,8 @@ fn iam_policy_change(actual: &Actual, desired: &Desired) -> Option<ResourceChang
         actual: text(actual.iam_policy.as_ref().map(|document| normalized(document, &[]))),
         desired: normalized(&desired.iam_policy, &[]).to_string(),
     };
-    let is_new_account = actual.iam_policy.is_none() && actual.role.is_none();
-    let differences = if is_new_account { Vec::new() } else { vec![document] };
+    let creates_both = actual.iam_policy.is_none() && actual.role.is_none();
+    let differences = if creates_both { Vec::new() } else { vec![document] };
     Some(ResourceChange { operation, resource: Resource::IamPolicy, name: IAM_POLICY_NAME.to_owned(), differences })
 }
 

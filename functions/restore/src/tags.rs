@@ -134,8 +134,8 @@ fn unused(restore: &Restore) -> Tags {
 
 /// The tags of the snapshot of a member's old volume. It has no etcd tag, so it is never chosen by itself.
 ///
-/// It gets the volume's optional tags, because an organization may demand them. A volume has at least three tags that
-/// aren't optional, so these three fit.
+/// It gets the optional tags that the new volume takes from the old one, because an organization may demand them. Nodes
+/// need at least three other tags on a volume, so ours fit within [`TAGS_MAX`].
 /// Test: `test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands`.
 pub fn of_rollback(key: &MemberKey, restore: &Restore, settings: &Settings) -> Tags {
     let mut tags = restore.plan.members[key].new.as_ref().map(|new| new.tags.clone()).unwrap_or_default();
