@@ -104,6 +104,21 @@ def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands
     restore(aws, cluster, backup=first["restore_id"])
 
 
+@pytest.mark.parametrize("rule", ["service control policy", "tag policy"])
+def test_a_tag_that_is_forbidden_on_snapshots_costs_no_rollback(aws, rule):
+    cluster = small_cluster(aws)
+    aws.ec2.tags[cluster.volumes["main/a"]]["team"] = "platform"
+    if rule == "tag policy":
+        aws.fail("ec2", "CreateSnapshot", code="TagPolicyViolation", status=400)
+    else:
+        has_tag = {"Null": {"aws:RequestTag/team": "false"}}
+        denial = {"Effect": "Deny", "Action": "ec2:CreateSnapshot", "Resource": "*", "Condition": has_tag}
+        aws.allow("restore", [*policies("restore", aws.default_settings()), {"Statement": denial}])
+    first = apply(aws, plan(aws, cluster))
+    assert (first["stage"], first["warnings"]) == ("done", [])
+    assert apply(aws, plan(aws, cluster, backup=first["restore_id"]))["stage"] == "done"
+
+
 def test_an_old_volume_that_the_role_may_not_use_is_refused_in_the_plan(aws):
     cluster = small_cluster(aws, etcd_clusters=("main", "events"))
     old = cluster.volumes["events/a"]

@@ -16,7 +16,7 @@ use etcd_backup_core::cluster::tags::{
     NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, UNUSED, WRITTEN_FOR,
 };
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{MemberKey, VolumeId};
+use etcd_backup_core::ids::{MemberKey, SnapshotId, VolumeId};
 use etcd_backup_core::restore::{Leftovers, Problem, Restore, Stage, Step, Wait, Warning};
 use jiff::{SignedDuration, Timestamp};
 use uuid::Uuid;
@@ -177,7 +177,7 @@ async fn snapshot_old_volumes(
     for (key, member) in restore.plan.members.clone() {
         for volume in member.old.into_iter().filter(|old| volumes.contains(old)) {
             let tags = tags::of_rollback(&key, restore, context.settings);
-            let snapshot = ec2::create_snapshot(context.aws, &volume, &tags).await;
+            let snapshot = snapshot_with_allowed_tags(context, &volume, tags).await;
             if let Err(error) = snapshot.clone() {
                 if error.is_transient && restore.long_outage(Timestamp::now()).is_none() {
                     return Err(error);
@@ -188,6 +188,24 @@ async fn snapshot_old_volumes(
         }
     }
     Ok(())
+}
+
+/// Takes a snapshot. If that is denied, tries without the optional tags, because an organization may also forbid those.
+///
+/// Test: `test_a_tag_that_is_forbidden_on_snapshots_costs_no_rollback`.
+async fn snapshot_with_allowed_tags(
+    context: Context<'_>,
+    volume: &VolumeId,
+    all: Tags,
+) -> Result<SnapshotId, AwsError> {
+    let mut needed = all.clone();
+    needed.retain(|key, _| !tags::is_optional(key, context.settings));
+    match ec2::create_snapshot(context.aws, volume, &all).await {
+        Err(error) if needed != all && (error.is_denied() || error.is("TagPolicyViolation")) => {
+            ec2::create_snapshot(context.aws, volume, &needed).await
+        }
+        answer => answer,
+    }
 }
 
 /// Removes the last tags by which kops and plans find old volumes, and adds a tag that says by what they were replaced.
