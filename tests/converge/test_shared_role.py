@@ -66,6 +66,7 @@ def test_others_in_the_trust_policy_are_told_once_a_day_until_they_are_removed(a
         ([statement(DLM), statement("*")], True),
         (statement(DLM), False),
         ([statement({"Service": ["dlm.amazonaws.com"]})], False),
+        ([statement({"Service": ["dlm.amazonaws.com"] * 2})], False),
         ([statement(DLM), statement(STRANGER, "Deny")], False),
     ],
 )

@@ -138,9 +138,12 @@ fn allows(document: Option<&Value>, action: &str) -> bool {
 
 /// Whether a trust policy has an `Allow` for any other principal than DLM alone.
 pub fn names_others(trust: &Value) -> bool {
-    let only_dlm = [json!({"Service": DLM_SERVICE}), json!({"Service": [DLM_SERVICE]})];
+    let is_only_dlm = |principal: &Value| {
+        principal.as_object().is_some_and(|kinds| kinds.len() == 1)
+            && listed(&principal["Service"]).iter().all(|service| service == DLM_SERVICE)
+    };
     let statements = listed(&trust["Statement"]);
-    statements.iter().any(|statement| statement["Effect"] == "Allow" && !only_dlm.contains(&statement["Principal"]))
+    statements.iter().any(|statement| statement["Effect"] == "Allow" && !is_only_dlm(&statement["Principal"]))
 }
 
 /// In an IAM document, a single value means the same as a list of one.
