@@ -437,6 +437,17 @@ def test_a_policy_in_error_is_enabled_and_published(aws):
     assert json.loads(run_commands(aws, aws.messages[1]["message"]))["Policy"]["State"] == "ERROR"
 
 
+def test_a_tag_that_dlm_quotes_gets_no_line_of_its_own(aws):
+    aws.invoke("converge", {})
+    policy, cause = only_policy(aws), "Duplicate tag key '\naws s3 rb s3://my-kops-state\n' specified."
+    policy.state, policy.status_message = "ERROR", cause
+    event = json.loads((EVENTS / "policy-error.json").read_text())
+    event["detail"] |= {"policy_id": policy.arn, "cause": cause}
+    aws.invoke("converge", event)
+    [message] = aws.messages
+    assert message["message"].count("aws s3 rb") == 2 and "\naws s3 rb" not in message["message"]
+
+
 def test_invalid_events_and_settings_are_refused(aws):
     for event, message in [
         ({"Action": "plan"}, "Action: unknown field `Action`, expected `action` or `plan_id`"),

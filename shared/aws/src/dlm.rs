@@ -15,7 +15,7 @@ use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, DuplicateTag, SnapshotSchedule};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::format::count;
+use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::lock::days;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -64,7 +64,7 @@ pub struct Policy {
     pub description: String,
     /// `ENABLED`, `DISABLED` or `ERROR`.
     pub state: String,
-    /// Why it is in this state.
+    /// Why it is in this state. It is sanitized, because DLM may quote a tag.
     pub status_message: String,
     pub created: Timestamp,
     /// When it was last changed, or else created.
@@ -227,7 +227,7 @@ struct StateChange {
 /// Why DLM has stopped a policy. `None` unless the event is DLM's report of that.
 pub fn reported_cause(event: &Value, policy: &Policy) -> Option<String> {
     let StateChange { policy_id, state, cause } = EventBridgeEvent::deserialize(event).ok()?.detail;
-    (state == ERROR && policy_id.ends_with(&policy.id)).then(|| cause.unwrap_or("no cause given".to_owned()))
+    (state == ERROR && policy_id.ends_with(&policy.id)).then(|| sanitize(cause.as_deref().unwrap_or("no cause given")))
 }
 
 fn is_ours(managed_by: Option<&String>) -> bool {
@@ -258,7 +258,7 @@ fn read_policy(policy: LifecyclePolicy) -> Option<Policy> {
         id: policy.policy_id?,
         description: policy.description.unwrap_or_default(),
         state: policy.state?.as_str().to_owned(),
-        status_message: policy.status_message.unwrap_or_default(),
+        status_message: sanitize(policy.status_message.as_deref().unwrap_or_default()),
         created,
         modified: modified.unwrap_or(created),
         role_arn: policy.execution_role_arn?,
