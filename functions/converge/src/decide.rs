@@ -109,7 +109,7 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
         with_consent.warnings.push(warning);
     }
 
-    // The changes don't list the values of a resource that is created, so the desired values count, too.
+    // The changes don't list all values of a resource that is created, so the desired values count, too.
     let policy_id = policy.map(|policy| &policy.id);
     let plan_id = dlm::plan_id(&format!("{:?}", (policy_id, &all_changes, &needs_consent, &with_consent)));
     let has_consent = event.plan_id.as_ref() == Some(&plan_id);

@@ -139,7 +139,7 @@ fn allows(document: Option<&Value>, action: &str) -> bool {
 /// Whether a trust policy has an `Allow` for any other principal than DLM alone.
 pub fn names_others(trust: &Value) -> bool {
     let is_only_dlm = |principal: &Value| {
-        principal.as_object().is_some_and(|kinds| kinds.len() == 1)
+        principal.as_object().is_some_and(|kinds| kinds.keys().all(|kind| kind == "Service"))
             && listed(&principal["Service"]).iter().all(|service| service == DLM_SERVICE)
     };
     let statements = listed(&trust["Statement"]);
