@@ -127,6 +127,72 @@ def test_an_adoption_with_another_daily_schedule_is_silent(aws, setting):
     assert found_after(aws, days=1) == []
 
 
+def recorded_cluster(aws, is_managed):
+    """It has 14 of 14 daily snapshots, DLM has deleted older ones, and the stack has recorded the schedule."""
+    cluster, _ = unmanaged_cluster(aws)
+    audited(aws)
+    if is_managed:
+        aws.plan_and_converge()
+    assert audited(aws).startswith("14/14")
+    return cluster
+
+
+def set_count(aws, count):
+    """This also adopts the policy."""
+    aws.settings["RETAIN_COUNT"] = str(count)
+    aws.plan_and_converge()
+
+
+@pytest.mark.parametrize("is_managed", [True, False])
+@pytest.mark.parametrize(("count", "due"), [(30, 14), (10, 10)])
+def test_a_new_count_hides_no_deleted_snapshots(aws, is_managed, count, due):
+    cluster = recorded_cluster(aws, is_managed)
+    set_count(aws, count)
+    assert audited(aws) == f"{due}/{due}"
+    delete_oldest(aws, cluster)
+    assert audited(aws) == audited(aws) == f"2/{due} retention_wrong"
+    assert f"lacks the snapshots of {due - 2} of the last {due} daily runs" in aws.messages[-1]["message"]
+
+
+def test_after_a_raise_a_warning_stands_until_its_runs_leave_the_new_retention(aws):
+    delete_oldest(aws, recorded_cluster(aws, is_managed=True))
+    assert audited(aws) == "2/14 retention_wrong"
+    set_count(aws, 16)
+    assert audited(aws, False) == audited(aws) == "2/14 retention_wrong"
+    assert found_after(aws, days=13) == ["retention_wrong"]
+    assert found_after(aws, days=1) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_managed", [True, False])
+@pytest.mark.parametrize("counts", [[16], [10], [30, 90], [3, 14]], ids=str)
+def test_a_new_count_is_silent_without_a_deletion(aws, is_managed, counts):
+    recorded_cluster(aws, is_managed)
+    for count in counts:
+        set_count(aws, count)
+        for _ in range(3):
+            assert "retention_wrong" not in audited(aws)
+            assert found_after(aws, days=1) == []
+
+
+def test_a_raised_age_is_silent_although_older_snapshots_still_expire(aws):
+    managed_cluster(aws, "3 DAYS", RETAIN_COUNT="3", HOURLY_RETAIN_COUNT="0", SNAPSHOT_LOCK="none")
+    audited(aws)
+    assert found_after(aws, days=5) == []
+    set_daily_age(aws, "14 DAYS")
+    aws.settings["RETAIN_COUNT"] = "14"
+    assert found_after(aws, days=2) == []
+
+
+def test_a_new_count_is_silent_if_a_short_interval_skips_a_run(aws):
+    aws.dlm_awaits_start_time = True
+    managed_cluster(aws, INTERVAL_HOURS="12", HOURLY_RETAIN_COUNT="0", SNAPSHOT_LOCK="none")
+    audited(aws)
+    assert found_after(aws, days=2) == []
+    set_count(aws, 30)
+    assert found_after(aws, days=2) == []
+
+
 def test_deleted_snapshots_are_missed_with_retention_by_age(aws):
     cluster = managed_cluster(aws, "2 WEEKS", SNAPSHOT_LOCK="none")
     assert found_after(aws, days=16) == []

@@ -318,7 +318,10 @@ impl Account {
         })
     }
 
-    /// The recorded daily schedule if its values still hold, or else one that begins with the policy's last change.
+    /// The policy's daily schedule, and since when its runs are due.
+    ///
+    /// That is the recorded time if the values are the same, and otherwise the policy's last change. But if only the
+    /// count is new, the runs whose snapshots DLM still had at that change stay due.
     pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
         if self.dlm_failure.is_some() {
             return recorded;
@@ -334,11 +337,21 @@ impl Account {
             target_tags: dlm::pairs(policy.details.target_tags()),
             since: policy.modified,
         };
-        let has_same_values = |other: &DailySchedule| actual == DailySchedule { since: actual.since, ..other.clone() };
-        match recorded {
-            Some(recorded) if has_same_values(&recorded) => Some(recorded),
-            _ => (policy.state == ENABLED).then_some(actual),
-        }
+        let is_same_except_retention = |other: &DailySchedule| {
+            actual == DailySchedule { retention: actual.retention, since: actual.since, ..other.clone() }
+        };
+        // After a new age, older snapshots still expire at their old age, and would count as deleted.
+        // Test: `test_a_raised_age_is_silent_although_older_snapshots_still_expire`.
+        let has_count = dlm::our_schedule(policy.details.schedules(), schedule.name)?.retain_rule()?.count().is_some();
+        // A shorter interval may skip a run at the change, which would warn for the whole retention.
+        // Test: `test_a_new_count_is_silent_if_a_short_interval_skips_a_run`.
+        let is_once_a_day = schedule.interval_hours == 24;
+        let since = match recorded.filter(is_same_except_retention) {
+            Some(recorded) if recorded.retention == actual.retention => return Some(recorded),
+            Some(recorded) if has_count && is_once_a_day => recorded.since.max(policy.modified - recorded.retention?),
+            _ => policy.modified,
+        };
+        (policy.state == ENABLED).then_some(DailySchedule { since, ..actual })
     }
 }
 

@@ -27,10 +27,11 @@ pub struct History {
     pub daily: Option<DailySchedule>,
 }
 
-/// The daily schedule of the DLM policy, and since when it has had these values. The record of the alerts keeps it.
+/// The daily schedule of the DLM policy, and since when its runs are due. The record of the alerts keeps it.
 ///
-/// DLM only tells when anything in the policy last changed, so an adoption or a repair would hide that the oldest
-/// snapshots were deleted. Test: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`.
+/// DLM only tells when anything in the policy last changed, so an adoption, a repair or a new count would hide that the
+/// oldest snapshots were deleted. Tests: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`,
+/// `test_a_new_count_hides_no_deleted_snapshots`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DailySchedule {
     pub policy_id: String,

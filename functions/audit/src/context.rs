@@ -28,7 +28,7 @@ pub struct Context<'a> {
     pub schedules: Vec<SnapshotSchedule>,
     /// The main schedule. If the DLM policy lacks it, this is the one in the settings.
     pub daily: SnapshotSchedule,
-    /// Since when it is known to be unchanged. See [`Account::daily_schedule`].
+    /// Since when its runs are due. See [`Account::daily_schedule`].
     pub daily_since: Option<Timestamp>,
     /// The scheduled time of its latest run that must have taken snapshots by now.
     pub due_run: Timestamp,

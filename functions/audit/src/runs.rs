@@ -44,8 +44,8 @@ impl Runs {
         {
             let changed_at = context.last_change(cluster, [volume].into_iter());
             let first_run = schedule.latest_run(changed_at) + schedule.interval();
-            let unchanged_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
-            due.push(first_run.max(schedule.first_run_after(unchanged_since))..=due_run);
+            let due_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
+            due.push(first_run.max(schedule.first_run_after(due_since))..=due_run);
         }
 
         // As soon as a run has begun, DLM may delete the snapshot of the oldest one.

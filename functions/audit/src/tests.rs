@@ -911,7 +911,7 @@ fn retention_wrong() {
     }), @"");
 }
 
-/// Records the daily schedule, as an audit with `"changes"` does. Returns since when it is unchanged.
+/// Records the daily schedule, as an audit with `"changes"` does. Returns since when its runs are due.
 fn record_daily(account: &mut Account) -> Option<Timestamp> {
     let settings = Settings::read(&|_| None).unwrap();
     account.recorded_daily = account.daily_schedule(account.recorded_daily.clone(), &settings);
@@ -928,7 +928,10 @@ fn since_when_the_daily_schedule_is_unchanged() {
     let disable: Damage = |a| a.policies.ours[0].state = "DISABLED".to_owned();
     let delete: Damage = |a| a.policies.ours.clear();
     let keep_28: Damage = |a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(28);
-    let cases: [(&[Damage], _); 14] = [
+    let keep_7: Damage = |a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(7);
+    let record: Damage = |a| _ = record_daily(a);
+    let two_weeks_before = Some(time("07T12:00"));
+    let cases: [(&[Damage], _); 19] = [
         (&[|a| schedules(a).truncate(1)], kept),
         (&[|a| a.policies.ours[0].tags.clear()], kept),
         (&[disable], kept),
@@ -937,7 +940,12 @@ fn since_when_the_daily_schedule_is_unchanged() {
         (&[|a| a.policies.ours[0].id = "policy-2".to_owned()], anew),
         (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().interval = Some(12), keep_28], anew),
         (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().times = Some(vec!["05:00".to_owned()])], anew),
-        (&[keep_28], anew),
+        (&[keep_28], two_weeks_before),
+        (&[keep_7], two_weeks_before),
+        (&[keep_28, record, keep_7], two_weeks_before),
+        (&[keep_7, record, keep_28], Some(time("14T12:00"))),
+        (&[keep_28, disable], None),
+        (&[keep_28, target_other_volumes], anew),
         (&[target_other_volumes], anew),
         (&[target_other_volumes, disable], None),
         (&[|a| a.policies.others = a.policies.ours.clone(), disable], None),
