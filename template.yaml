@@ -73,8 +73,12 @@ Parameters:
   TagsToAdd:
     Type: String
     Default: SnapshotCreator=DLM
-    AllowedPattern: '^(.+=([^,]|\\,)*)?$'
-    ConstraintDescription: must be empty, or like a=1,b=2. SAM cuts a value at its first space, unless it has quotes of its own
+    # (?!...) refuses the keys that would stop the functions. A key is at the start, or after a comma without a backslash.
+    AllowedPattern: '^(?!(.*[^\\],)? *((Name|KubernetesCluster|etcd-backup) *=|(k8s\.io|kubernetes\.io|etcd-backup)/|aws:|dlm:))(.+=([^,]|\\,)*)?$'
+    ConstraintDescription: >-
+      must be empty, or like a=1,b=2. The keys Name, KubernetesCluster and etcd-backup, and keys that start with k8s.io/,
+      kubernetes.io/, etcd-backup/, aws: or dlm: aren't allowed. SAM cuts a value at its first space, unless it has quotes
+      of its own
     Description: Tags to add to each snapshot. Format key=value, separated by commas.
   SnapshotLock:
     Type: String
@@ -87,6 +91,8 @@ Parameters:
   RoleName:
     Type: String
     Default: dlm-lifecycle-role
+    AllowedPattern: '^[A-Za-z0-9+=,.@_-]{1,64}$'
+    ConstraintDescription: must be a role's name, without its path or ARN. It has 1 to 64 letters, digits or any of +=,.@_-
     Description: Name of the IAM role that DLM assumes, without its path. An existing role is adopted.
   PermissionsBoundary:
     Type: String
@@ -109,6 +115,8 @@ Parameters:
   AlertTopicArn:
     Type: String
     Default: ''
+    AllowedPattern: '^(arn:[^:]*:sns:[^:]*:[^:]*:[^:.]+)?$'
+    ConstraintDescription: must be empty, or the ARN of an SNS topic that isn't FIFO
     Description: >-
       Optional. ARN of an existing SNS topic for the alerts, in this Region but in any account. AlertEmail is then ignored.
   KmsKeyArns:

@@ -596,6 +596,63 @@ def test_a_list_of_tags_that_sam_has_cut_is_refused(aws, release, name, setting)
             aws.invoke("converge", {"action": "plan"}, settings={setting: value})
 
 
+TOPIC = "arn:aws:sns:eu-west-2:123456789012:alerts"
+RESERVED_KEYS = ["Name", "KubernetesCluster", "etcd-backup"]
+RESERVED_PREFIXES = ["k8s.io/", "kubernetes.io/", "etcd-backup/", "aws:", "dlm:"]
+FORBIDDEN_KEYS = [*RESERVED_KEYS, *(f"{prefix}x" for prefix in RESERVED_PREFIXES)]
+# For each parameter: its variable, words of its refusal, and values by who refuses them.
+PATTERNS = {
+    "RoleName": (
+        "ROLE_NAME",
+        ["path", "ARN"],
+        {
+            "": ["dlm-lifecycle-role", "x", "Az09+=,.@_-", "x" * 64],
+            "template function": ["service-role/X", "arn:aws:iam::123456789012:role/X", "", "a b", "é", "x" * 65],
+        },
+    ),
+    "AlertTopicArn": (
+        "ALERT_TOPIC_ARN",
+        ["ARN", "FIFO"],
+        {
+            "": ["", TOPIC, f"{TOPIC}_2-fifo", "arn:aws-cn:sns:cn-north-1:111111111111:A"],
+            "template function": ["alerts", "none", f" {TOPIC}", f"{TOPIC}:subscription", TOPIC.replace("sns", "sqs")],
+            "template": [f"{TOPIC}.fifo"],
+        },
+    ),
+    "TagsToAdd": (
+        "TAGS_TO_ADD",
+        RESERVED_KEYS + RESERVED_PREFIXES,
+        {
+            "": [
+                *(tags for key in FORBIDDEN_KEYS for tags in (f"Team{key}=x,a={key}", rf"a=1\,{key}=x")),
+                *("app.kubernetes.io/name=x", "name=x", "Name 2=x", "etcd-backups=x", "k8s-io/a=x", "aws=x,dlm=x"),
+            ],
+            "template function": [tags for key in FORBIDDEN_KEYS for tags in (f"{key}=x", f"a=1, {key} =x,b=2")],
+            "function": ["a=1,a=2", f"{'a' * 129}=1", f"a={'1' * 257}"],
+        },
+    ),
+}
+
+
+@pytest.mark.parametrize("name", PATTERNS)
+def test_the_template_refuses_what_would_stop_the_functions(aws, release, name):
+    parameter = json.loads((release / "template.json").read_text())["Parameters"][name]
+    setting, words, values = PATTERNS[name]
+
+    def who_refuses(value):
+        who = [] if re.fullmatch(parameter["AllowedPattern"], value) else ["template"]
+        try:
+            aws.invoke("converge", {"action": "plan"}, settings={setting: value})
+        except FunctionError as error:
+            assert error.type == "InvalidSetting" and setting in error.message
+            who.append("function")
+        return " ".join(who)
+
+    expected = {value: who for who in values for value in values[who]}
+    assert {value: who_refuses(value) for value in expected} == expected
+    assert [word for word in words if word not in parameter["ConstraintDescription"]] == []
+
+
 def test_sam_keeps_the_spaces_in_the_example_of_the_page_on_settings():
     [example] = re.findall("quotes of its own: `(.*?)`", section("docs/reference/settings.md", "Change a setting"))
     assert parsed_by_sam(example) == {"AuditSchedule": "cron(0 9 * * ? *)"}
