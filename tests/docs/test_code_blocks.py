@@ -11,6 +11,7 @@ from fnmatch import fnmatch
 import pytest
 
 from harness.images import kubernetes_objects, put_on, replaced_image
+from harness.invariants import assert_runs_on
 from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.restore_helpers import ask, changes, refusal
@@ -214,12 +215,76 @@ def test_uninstalling_leaves_no_policy_no_lock_and_no_role(aws):
     page, policy = "docs/guides/uninstall.md", aws.invoke("converge", {})["policy_id"]
     [snapshot] = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",)).back_up().values()
     aws.boto("ec2").lock_snapshot(SnapshotId=snapshot, LockMode="governance", LockDuration=7)
-    script = "".join(blocks(page)[1:])
+    script = "".join(blocks(page)[1:]).replace("ROLE", "dlm-lifecycle-role")
     script = script.replace("policy-0123456789abcdef0", policy).replace("snap-0123456789abcdef0", snapshot)
     printed = run_with_real_cli(script, aws.environment_of("person"))
     assert re.findall(r"^(?:policy|snap)-\w+", printed, re.MULTILINE) == [policy, snapshot, snapshot]
     assert not aws.policies and not aws.boto("iam").list_roles()["Roles"]
     aws.boto("ec2").delete_snapshot(SnapshotId=snapshot)
+
+
+@pytest.mark.slow
+def test_the_commands_for_a_new_role_leave_the_shared_role_alone(aws):
+    require("aws")
+    iam, person = aws.boto("iam"), aws.environment_of("person")
+
+    def roles():
+        names = [role["RoleName"] for role in iam.list_roles()["Roles"]]
+        return {
+            name: iam.get_role(RoleName=name)["Role"]
+            | {"Policies": iam.list_attached_role_policies(RoleName=name)["AttachedPolicies"]}
+            for name in names
+        }
+
+    aws.invoke("converge", {})
+    only_shared = roles()
+    aws.invoke("converge", {}, settings={"ROLE_NAME": "etcd-snapshots"})
+    both = roles()
+    assert [bool(role["PermissionsBoundary"] and role["Policies"]) for role in both.values()] == [True, True]
+    [remove_boundary] = blocks("docs/guides/security.md", "The boundary of DLM's role")
+    [delete_role] = blocks("docs/guides/uninstall.md", "5. Delete the role")
+    run_with_real_cli(f"set +e\n{remove_boundary}{delete_role}true", person)
+    assert roles() == both
+
+    run_with_real_cli(remove_boundary.replace("ROLE", "etcd-snapshots"), person)
+    assert "PermissionsBoundary" not in roles()["etcd-snapshots"]
+    run_with_real_cli(delete_role.replace("ROLE", "etcd-snapshots"), person)
+    assert roles() == only_shared
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("are_gone", [False, True])
+def test_a_restore_by_hand_moves_other_target_tags_too(aws, are_gone):
+    """test_output.py follows all steps with the default."""
+    require("aws")
+    page, cluster = "docs/runbooks/restore-by-hand.md", aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+    old, [node] = cluster.volumes["main/a"], cluster.control_plane_nodes
+    aws.boto("ec2").create_tags(Resources=[old], Tags=[{"Key": "backup", "Value": "etcd"}])
+    aws.invoke("converge", {}, settings={"TARGET_TAGS": "backup=etcd"})
+    aws.advance(days=2, minutes=30)
+    prepare, *_, create, untag, terminate, _, function, give_tags, _, _ = blocks(page)
+    [key] = re.findall("such as `(.*?)`", section(page, "5. Take the tags off the old volumes"))
+    [(place, more)] = re.findall("after `(.*?)`, such as `(.*?)`", section(page, "7. Give the tags to the new volumes"))
+
+    def paste(block, id):
+        block = re.sub(r"( (snap|vol|i)-0\w+)+", f" {id}", block)
+        return run_with_real_cli(prepare + block, aws.environment_of("person")).strip()
+
+    def snapshots_of(volume):
+        return [one.id for one in aws.ec2.snapshots.values() if one.volume_id == volume]
+
+    earlier = snapshots_of(old)
+    new = paste(create, earlier[-1])
+    if are_gone:
+        cluster.lose_volumes()
+    else:
+        paste(f"{untag.strip()} {key}", old)
+    paste(terminate, node)
+    aws.advance(minutes=2)
+    paste(function.replace(place, f"{place} {more}") + give_tags, new)
+    assert_runs_on(aws, cluster, {"main/a": new})
+    aws.advance(days=2)
+    assert snapshots_of(old) == earlier and len(snapshots_of(new)) >= 24 + 2
 
 
 @pytest.mark.parametrize(("name", "is_deleted"), [("acceptance.k8s.local", True), ("k8s.mycompany.tld", False)])
