@@ -321,7 +321,7 @@ impl Account {
     /// The policy's daily schedule, and since when its runs are due.
     ///
     /// That is the recorded time if the values are the same, and otherwise the policy's last change. But if only the
-    /// count is new, the runs whose snapshots DLM still had at that change stay due.
+    /// count is new, and the interval is 24 hours, the runs whose snapshots DLM still had at that change stay due.
     pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
         if self.dlm_failure.is_some() {
             return recorded;
@@ -348,7 +348,9 @@ impl Account {
         let is_once_a_day = schedule.interval_hours == 24;
         let since = match recorded.filter(is_same_except_retention) {
             Some(recorded) if recorded.retention == actual.retention => return Some(recorded),
-            Some(recorded) if has_count && is_once_a_day => recorded.since.max(policy.modified - recorded.retention?),
+            Some(DailySchedule { since, retention: Some(old_retention), .. }) if has_count && is_once_a_day => {
+                since.max(policy.modified - old_retention)
+            }
             _ => policy.modified,
         };
         (policy.state == ENABLED).then_some(DailySchedule { since, ..actual })
