@@ -264,10 +264,10 @@ def test_a_restore_by_hand_moves_other_target_tags_too(aws, are_gone):
     aws.advance(days=2, minutes=30)
     prepare, *_, create, untag, terminate, _, function, give_tags, _, _ = blocks(page)
     [key] = re.findall("such as `(.*?)`", section(page, "5. Take the tags off the old volumes"))
-    [(place, more)] = re.findall("after `(.*?)`, such as `(.*?)`", section(page, "7. Give the tags to the new volumes"))
+    [add_tag] = re.findall("run `(.*?)`", section(page, "7. Give the tags to the new volumes"))
 
     def paste(block, id):
-        block = re.sub(r"( (snap|vol|i)-0\w+)+", f" {id}", block)
+        block = re.sub(r"( (snap|vol|i)-0\w+)+| VOLUME", f" {id}", block)
         return run_with_real_cli(prepare + block, aws.environment_of("person")).strip()
 
     def snapshots_of(volume):
@@ -281,7 +281,7 @@ def test_a_restore_by_hand_moves_other_target_tags_too(aws, are_gone):
         paste(f"{untag.strip()} {key}", old)
     paste(terminate, node)
     aws.advance(minutes=2)
-    paste(function.replace(place, f"{place} {more}") + give_tags, new)
+    paste(f"{add_tag}\n{function}{give_tags}", new)
     assert_runs_on(aws, cluster, {"main/a": new})
     aws.advance(days=2)
     assert snapshots_of(old) == earlier and len(snapshots_of(new)) >= 24 + 2
