@@ -281,7 +281,7 @@ def test_a_restore_by_hand_moves_other_target_tags_too(aws, are_gone):
         paste(f"{untag.strip()} {key}", old)
     paste(terminate, node)
     aws.advance(minutes=2)
-    paste(f"{add_tag}\n{function}{give_tags}", new)
+    paste(function + give_tags + add_tag, new)
     assert_runs_on(aws, cluster, {"main/a": new})
     aws.advance(days=2)
     assert snapshots_of(old) == earlier and len(snapshots_of(new)) >= 24 + 2
