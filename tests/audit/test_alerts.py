@@ -60,6 +60,23 @@ def test_ordinary_days_are_silent(aws):
     assert not any(audit["findings"] for audit in stack.audits)
 
 
+@pytest.mark.slow
+def test_a_short_retention_warns_once_and_does_not_delay_resolved(aws):
+    stack = Stack(aws, INTERVAL_HOURS="1")
+    cluster = stack.add_cluster()
+    stack.add_cluster("other.mycompany.tld")
+    aws.advance(hours=1)  # The daily list is over.
+    assert stack.run(hours=1) == ["WARNING: lock failed"]
+    [finding] = stack.audits[-1]["findings"]
+    assert "for 14 hours" in finding["message"] and not {"cluster", "clusters"} & finding.keys()
+    assert metric(aws, template.properties("FindingsCritical")["MetricName"]) == [0] * 4
+
+    cluster.lose_volumes()
+    assert stack.run(minutes=30) == [LOST]
+    assert aws.restore({"cluster": NAME})["stage"] == "done"
+    assert stack.run(minutes=45) == [f"RESOLVED: volume missing for {NAME}"]
+
+
 def test_a_loss_is_told_once_and_does_not_hide_the_next(aws, stack, cluster):
     other = stack.add_cluster("other.mycompany.tld")
     cluster.lose_volumes()

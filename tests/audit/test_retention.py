@@ -6,6 +6,7 @@ import pytest
 
 from harness.aws import SCHEDULED_EVENT
 from harness.invariants import invoke_offered
+from harness.restore_helpers import calls_of
 from harness.terraform import create_unmanaged_policy
 
 
@@ -215,6 +216,39 @@ def test_an_age_that_is_too_short_warns_until_it_or_the_setting_is_changed(aws):
     assert len(aws.invoke("audit", {}, settings={"RETAIN_COUNT": "32", "HOURLY_RETAIN_COUNT": "25"})["findings"]) == 2
 
 
+@pytest.mark.parametrize("by_age", [False, True])
+@pytest.mark.parametrize(("hours", "days", "lock_days"), [(24, 4, 2), (3, 9, 7)])
+def test_a_retention_that_is_too_short_for_locks_warns_until_it_is_raised(aws, by_age, hours, days, lock_days):
+    settings = {"INTERVAL_HOURS": str(hours), "RETAIN_COUNT": str(48 // hours), "HOURLY_RETAIN_COUNT": "0"}
+    managed_cluster(aws, "2 DAYS" if by_age else None, **settings)
+    assert found_after(aws, days=3) == ["lock_failed"] and not calls_of(aws, "LockSnapshot")
+    assert "for 48 hours, so none gets a daily lock" in aws.messages[-1]["message"]
+    if by_age:
+        set_daily_age(aws, f"{days} DAYS")
+    else:
+        set_count(aws, days * 24 // hours)
+    assert found_after(aws, minutes=1) == found_after(aws, days=1) == []
+    assert [call.parameters["LockDuration"] for call in calls_of(aws, "LockSnapshot")] == [lock_days]
+
+
+def test_a_short_retention_only_warns_if_locks_were_promised(aws):
+    managed_cluster(aws, RETAIN_COUNT="2", SNAPSHOT_LOCK="compliance")
+    assert found_after(aws, days=1) == ["lock_failed"]
+    assert not aws.invoke("audit", {}, settings={"SNAPSHOT_LOCK": "none"})["findings"]
+    assert aws.command("audit", "--local", "--state", "none").stdout.startswith("OK")
+    next(iter(aws.policies.values())).tags.clear()
+    assert found_after(aws, minutes=1) == ["policy_unmanaged"]
+
+
+def test_a_short_retention_only_warns_once_the_policy_has_it(aws):
+    managed_cluster(aws, HOURLY_RETAIN_COUNT="0")
+    aws.settings["RETAIN_COUNT"] = "2"
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert found_after(aws, days=1) == ["policy_unmanaged"]
+    aws.plan_and_converge()
+    assert found_after(aws, minutes=1) == ["lock_failed"]
+
+
 def test_each_way_out_of_a_full_policy_ends_its_warning(aws):
     def lacking(schedules, **settings):
         aws.advance(hours=1)
@@ -250,11 +284,11 @@ def test_snapshots_that_dlm_does_not_delete_warn_until_they_are_pruned(aws, dail
 def test_locked_snapshots_are_no_surplus(aws):
     cluster = managed_cluster(aws, RETAIN_COUNT="2", HOURLY_RETAIN_COUNT="0")
     aws.dlm_deletes_nothing = True
-    assert found_after(aws, days=6) == ["retention_wrong"]
+    assert found_after(aws, days=6) == ["retention_wrong", "lock_failed"]
     for member in cluster.volumes:
         oldest = daily_snapshots(aws, cluster, member)[0]
         aws.boto("ec2").lock_snapshot(SnapshotId=oldest, LockMode="governance", LockDuration=7)
-    assert found_after(aws, minutes=1) == []
+    assert found_after(aws, minutes=1) == ["lock_failed"]
 
 
 @pytest.mark.parametrize("daily_age", [None, "14 DAYS"])
@@ -268,7 +302,7 @@ def test_a_lowered_retention_is_silent(aws, daily_age):
         set_daily_age(aws, "2 DAYS")
     aws.plan_and_converge()
     for _ in range(4):
-        assert found_after(aws, days=2) == []
+        assert found_after(aws, days=2) == ["lock_failed"], "2 days are too short for a lock, but leave no surplus"
     assert len(daily_snapshots(aws, cluster)) == 5 + 2
 
 
@@ -279,6 +313,6 @@ def test_retention_by_age_is_silent_at_any_time_and_after_a_restore(aws, hours):
     cluster = managed_cluster(aws, "2 DAYS", INTERVAL_HOURS=str(hours), RETAIN_COUNT=str(48 // hours))
     aws.advance(days=3)
     for step in range(24):
-        assert found_after(aws, minutes=173) == []
+        assert found_after(aws, minutes=173) == ["lock_failed"], "2 days are too short for a lock, but leave no gap"
         if step == 8:
             assert aws.plan_and_restore({"cluster": cluster.name})["stage"] == "done"

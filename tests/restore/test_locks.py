@@ -89,7 +89,11 @@ def test_a_damaged_snapshot_is_not_locked_and_its_lock_does_not_count(aws):
     [
         ({"Count": 5}, 24, [3]),
         ({"Count": 8}, 12, [2]),
+        ({"Count": 3}, 24, [1]),
+        ({"Count": 25}, 2, [1]),
+        ({"Count": 24}, 2, []),
         ({"Count": 2}, 24, []),
+        ({"Interval": 2, "IntervalUnit": "DAYS"}, 24, []),
         ({"Interval": 4, "IntervalUnit": "DAYS"}, 24, [2]),
         ({"Interval": 1, "IntervalUnit": "WEEKS"}, 24, [5]),
         ({"Interval": 1, "IntervalUnit": "MONTHS"}, 24, [7]),
@@ -102,7 +106,7 @@ def test_the_policy_itself_limits_the_lock(aws, rule, hours, days):
     schedule["RetainRule"], schedule["CreateRule"]["Interval"] = rule, hours
     check(aws)
     assert [duration for _, duration in locks(aws).values()] == days
-    assert "lock_failed" not in findings(aws)
+    assert ("lock_failed" in findings(aws)) == (not days)
 
 
 def test_only_a_lower_retention_leaves_orphans(aws):

@@ -66,7 +66,7 @@ pub enum Kind {
     ReplicaStale,
     /// A file that a cluster needs is missing, outdated or overwritten in the replica.
     ReplicaIncomplete,
-    /// The daily check could not lock a snapshot.
+    /// The daily check could not lock a snapshot, or the retention is too short for daily locks.
     LockFailed,
     /// A restore would not find a snapshot by its tags.
     SnapshotTagWrong,

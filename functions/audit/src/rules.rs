@@ -84,6 +84,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         policy::policy_missing(context),
         policy::policy_unmanaged(context),
         policy::age_too_short(context),
+        policy::retention_too_short_for_locks(context),
         policy::no_room_for_schedule(context),
         state_store::bucket_unversioned(context),
         replica::replica_misnamed(context),

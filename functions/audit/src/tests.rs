@@ -1020,7 +1020,7 @@ fn retention_by_age() {
         (1, "YEARS", "08", ""),
         (13, "DAYS", "10", "policy_unmanaged"),
         (1, "WEEKS", "17", "policy_unmanaged, retention_wrong"),
-        (1, "DAYS", "21", "policy_unmanaged"),
+        (1, "DAYS", "21", "policy_unmanaged, lock_failed"),
     ] {
         let found = found(|account| {
             let rule = RetainRule::builder().interval(number).interval_unit(unit.into()).build();

@@ -2,8 +2,10 @@
 
 use etcd_backup_aws::dlm::{ENABLED, ERROR, Policy, our_schedule};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt};
-use etcd_backup_core::format::{sanitize, short_list, utc};
+use etcd_backup_core::dlm::{
+    DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt,
+};
+use etcd_backup_core::format::{count, sanitize, short_list, utc};
 
 use super::snapshots::lacks_snapshot;
 use crate::cluster::AuditedCluster;
@@ -133,6 +135,23 @@ pub fn age_too_short(context: &Context) -> Vec<Finding> {
         Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(format!("{name} {age}")))
     });
     findings.collect()
+}
+
+/// No daily lock fits into 48 hours, because it lasts at least a day, and must end a day before the retention.
+pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
+    let has_locks = context.settings.snapshot_lock.is_some() && !context.settings.is_local();
+    // The locks use the policy's retention. A lower setting may still wait for consent.
+    let hours = context.account.adopted_policy()?.retention(SCHEDULE_NAME)?.as_hours();
+    if !has_locks || hours > 48 {
+        return None;
+    }
+    let kept = count(hours as usize, "hour");
+    let message =
+        format!("The schedule \"{SCHEDULE_NAME}\" only keeps its snapshots for {kept}, so none gets a daily lock.");
+    // With 3 days, a snapshot that is still pending at the check gets no lock.
+    let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days: raise the stack's parameter RetainCount, \
+                     or the schedule's age if it has one.";
+    Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause("retention"))
 }
 
 /// converge adds a missing schedule within an hour, unless the policy is full. No other rule checks a missing one.
