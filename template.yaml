@@ -51,7 +51,9 @@ Parameters:
     Type: Number
     Default: 24
     AllowedValues: [1, 2, 3, 4, 6, 8, 12, 24]
-    Description: Hours between two backups.
+    Description: >-
+      Hours between two backups. Snapshots are kept for IntervalHours x RetainCount hours, so raise the count if you shorten
+      the interval.
   RetainCount:
     Type: Number
     Default: 14
