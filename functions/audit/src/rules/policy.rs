@@ -137,12 +137,14 @@ pub fn age_too_short(context: &Context) -> Vec<Finding> {
     findings.collect()
 }
 
-/// No daily lock fits into 48 hours, because it lasts at least a day, and must end a day before the retention.
+/// Reports a retention that has no room for a daily lock. See `daily_lock_days` in the function restore.
+///
+/// A lock begins some time after its snapshot, lasts at least a day, and must end a day before DLM's deletion.
 pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
-    let has_locks = context.settings.snapshot_lock.is_some() && !context.settings.is_local();
+    let stack_wants_locks = context.settings.snapshot_lock.is_some() && !context.settings.is_local();
     // The locks use the policy's retention. A lower setting may still wait for consent.
     let hours = context.account.adopted_policy()?.retention(SCHEDULE_NAME)?.as_hours();
-    if !has_locks || hours > 48 {
+    if !stack_wants_locks || hours > 48 {
         return None;
     }
     let kept = count(hours as usize, "hour");
@@ -150,7 +152,7 @@ pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
         format!("The schedule \"{SCHEDULE_NAME}\" only keeps its snapshots for {kept}, so none gets a daily lock.");
     // With 3 days, a snapshot that is still pending at the check gets no lock.
     let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days: raise the stack's parameter RetainCount, \
-                     or the schedule's age if it has one.";
+                     or the schedule's age if it has one. A count keeps them for IntervalHours x RetainCount hours.";
     Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause("retention"))
 }
 
