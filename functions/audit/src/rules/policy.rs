@@ -151,8 +151,9 @@ pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
     let message =
         format!("The schedule \"{SCHEDULE_NAME}\" only keeps its snapshots for {kept}, so none gets a daily lock.");
     // With 3 days, a snapshot that is still pending at the check gets no lock.
-    let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days: raise the stack's parameter RetainCount, \
-                     or the schedule's age if it has one. A count keeps them for IntervalHours x RetainCount hours.";
+    let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days. If the schedule has a retention by age, \
+                     raise that in the DLM policy. Otherwise raise the stack's parameter RetainCount: snapshots are \
+                     kept for IntervalHours x RetainCount hours.";
     Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause("retention"))
 }
 
