@@ -30,7 +30,8 @@ def uids(aws, cluster):
 
 def told_after(loss):
     """What the table of delays says."""
-    [delay] = re.findall(rf"^\| {loss}.*? \| (.*) \|$", section(ALERTS, "When alerts are sent"), re.MULTILINE)
+    table = section("docs/reference/audit.md", "When alerts are sent")
+    [delay] = re.findall(rf"^\| {loss}.*? \| (.*) \|$", table, re.MULTILINE)
     return delay
 
 

@@ -31,7 +31,7 @@ const PAGES: [(&str, &[Topic]); 4] = [
         pages!("guides": "install", "deploy", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
             "security", "disaster-recovery", "acceptance", "uninstall"),
     ),
-    ("Reference", pages!("reference": "commands", "events", "settings", "exit-codes", "tags", "limits")),
+    ("Reference", pages!("reference": "commands", "events", "audit", "settings", "exit-codes", "tags", "limits")),
 ];
 
 /// On these pages, each section whose heading is one word is a topic of its own.
