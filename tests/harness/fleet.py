@@ -19,8 +19,9 @@ from harness.emulated_aws.control_plane import (
     look_for_volumes,
     running_nodes,
 )
-from harness.emulated_aws.ebs import renewed
+from harness.emulated_aws.ebs import renewed, with_changes
 from harness.emulated_aws.ec2 import tag_list, volume_state
+from harness.emulated_aws.living_etcd import LivingEtcd
 from harness.images import database_in, read_file, replaced_image, sound_image
 from harness.written_volume import etcd_on
 
@@ -69,6 +70,23 @@ class Cluster:
     def groups(self) -> list[str]:
         """The names of its autoscaling groups."""
         return [name for name in self._aws.autoscaling.autoscaling_groups if name.endswith(f".{self.name}")]
+
+    def let_etcd_live(self, changes_per_second: int = 20) -> LivingEtcd:
+        """From now on, the data of `main` changes while most of its members run."""
+        self._aws.living_etcds[self.name] = LivingEtcd(self._aws, self.name, changes_per_second)
+        return self._aws.living_etcds[self.name]
+
+    def stop_node(self, member: str) -> None:
+        """Terminates the node of a member such as `main/a`. Its group only launches another after `start_node`."""
+        self._group_of(member).desired_capacity = 0
+        self._aws.boto("ec2").terminate_instances(InstanceIds=[self.attached()[member]])
+
+    def start_node(self, member: str) -> None:
+        self._group_of(member).desired_capacity = 1
+
+    def _group_of(self, member: str) -> Any:
+        [name] = [name for name in self.groups if name.partition(".")[0].endswith(member.replace("main/", "-"))]
+        return self._aws.autoscaling.autoscaling_groups[name]
 
     def scale_groups(self, size: int) -> None:
         """Stops the control plane with 0, or starts it again with 1."""
@@ -232,6 +250,8 @@ class Cluster:
 
     def _write_backup(self, store: str, region: str, folder: str, database: bytes, etcd: str) -> None:
         database = renewed(database, self._aws.now)
+        if living := self._aws.living_etcds.get(self.name):
+            database = with_changes(database, int(living.changes))
         # The version at the top is the one that ran. The one in `clusterSpec` is only the wanted one.
         meta = {
             "etcdVersion": etcd,

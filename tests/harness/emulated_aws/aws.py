@@ -31,6 +31,7 @@ from . import control_plane, dlm, ebs, ec2, invoke, kms, other_services, replica
 from .by_moto import answer_by_moto
 from .call import LATER, Answer, AwsError, Call, answer_of, answer_of_error, read_call
 from .clock import Clock
+from .living_etcd import LivingEtcd
 from .permissions import Permissions, check_bucket_policies, read_policies
 from .server import Request, Server
 
@@ -158,6 +159,7 @@ class EmulatedAws:
         self.volume_tokens: dict[str, tuple[Any, dict[str, Any]]] = {}
         self.deleting_volumes: dict[str, dict[str, Any]] = {}
         self.watched_clusters: dict[str, control_plane.WatchedCluster] = {}
+        self.living_etcds: dict[str, LivingEtcd] = {}
         self.nodes_look_soon = False
         # By cluster: what happens after a control-plane node has attached a volume. It gets the etcd cluster and the
         # volume's id.
@@ -265,6 +267,8 @@ class EmulatedAws:
         control_plane.complete_launches(self)
         control_plane.replace_instances(self)
         control_plane.let_nodes_look(self)
+        for etcd in self.living_etcds.values():
+            etcd.settle()
         if self.reads_lag_seconds:
             self._past.append((self.now, {"volumes": self._items("volumes"), "instances": self._items("instances")}))
         for id in self.ec2.volumes if self.iam_lag_seconds else []:
@@ -322,6 +326,8 @@ class EmulatedAws:
         snapshot.kms_key_id = volume.kms_key_id
         snapshot.image = getattr(volume, "image", None)
         snapshot.live_until = self.now if volume.attachment else getattr(volume, "live_until", None)
+        for etcd in self.living_etcds.values():
+            etcd.fill(snapshot)
         snapshot.status = "pending"
         self.clock.after(self.snapshot_pending_seconds, lambda: setattr(snapshot, "status", outcome))
         return snapshot

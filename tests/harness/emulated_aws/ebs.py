@@ -4,7 +4,8 @@ The attribute `image` of a volume or snapshot has the path of the file. Without 
 that have only zeros don't exist, unless they were written with these APIs.
 
 Kubernetes renews its Leases as long as etcd runs. So `live_until` says how new the data in an image is: in the Leases
-that the emulated AWS returns, this is the API server's stamp of the last renewal. The revision stays as it is.
+that the emulated AWS returns, this is the API server's stamp of the last renewal. The revision stays as it is,
+unless the snapshot has `changes`: see living_etcd.py.
 
 Names of JSON files are those of recordings of the real AWS, in github.com/radkawar/stackd, `testdata/aws/ebs/`.
 """
@@ -33,6 +34,12 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 512 * 1024
 # The API server's stamp in the managedFields of a Lease: the API version, and the seconds as a varint of 5 bytes.
 _RENEWED = re.compile(rb"(\x12\x06Update\x1a\x16coordination\.k8s\.io/v1\".\x08).{5}", re.DOTALL)
+# The last change in the sound images of `main`. It has its revision twice, and an encrypted value that nobody reads.
+_LAST_CHANGE = re.compile(
+    rb'(?P<revision>\0{6}..)(?P<key>_\0{8}\n"/registry/secrets/shop/payment-key\x10..\x18)..'
+    rb"(?P<version> \x01\*)(?P<size>..)(?P<prefix>k8s:enc:aescbc:v1:key1:)...",
+    re.DOTALL,
+)
 
 
 def list_blocks(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
@@ -61,8 +68,9 @@ def get_block(aws: "EmulatedAws", call: Call) -> Answer:
     if call.parameters.get("BlockToken") != _token(snapshot, index):
         raise AwsError("ValidationException", "The block token is invalid.")
     data, checksum, has_leases = _block(snapshot.image, index, os.stat(snapshot.image).st_mtime_ns)
-    if has_leases:
-        data = renewed(data, getattr(snapshot, "live_until", None))
+    changes = getattr(snapshot, "changes", 0)
+    if has_leases or changes:
+        data = with_changes(renewed(data, getattr(snapshot, "live_until", None)), changes)
         checksum = _checksum(data)
     headers = {
         "Content-Type": "application/octet-stream",
@@ -91,9 +99,25 @@ def renewed(data: bytes, at: datetime | None) -> bytes:
     """The data with Leases that were renewed at this time."""
     if at is None:
         return data
-    seconds = int(at.replace(tzinfo=UTC).timestamp())
-    varint = bytes([*(seconds >> shift & 127 | 128 for shift in (0, 7, 14, 21)), seconds >> 28])
+    varint = _varint_of(5, int(at.replace(tzinfo=UTC).timestamp()))
     return _RENEWED.sub(lambda lease: lease[1] + varint, data)
+
+
+def with_changes(data: bytes, changes: int) -> bytes:
+    """The data with a revision that is so much higher. The last value loses the 3 bytes that the number needs."""
+
+    def raised(change: re.Match[bytes]) -> bytes:
+        revision = int.from_bytes(change["revision"]) + changes
+        size = _varint_of(2, (change["size"][0] & 127 | change["size"][1] << 7) - 3)
+        record = [change["key"], _varint_of(5, revision), change["version"], size, change["prefix"]]
+        return revision.to_bytes(8) + b"".join(record)
+
+    return _LAST_CHANGE.sub(raised, data) if changes else data
+
+
+def _varint_of(size: int, number: int) -> bytes:
+    """A number in protobuf, with exactly so many bytes."""
+    return bytes([*(number >> 7 * index & 127 | 128 for index in range(size - 1)), number >> 7 * (size - 1)])
 
 
 def start_snapshot(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
