@@ -23,7 +23,7 @@ Parameters:
   # It has no default. Without the state store, a restore misses the newest backups, so that must be a choice.
   StateStore:
     Type: String
-    AllowedPattern: '^(none|s3://([^,/\s]+/)*[^,/\s]+/?(,s3://([^,/\s]+/)*[^,/\s]+/?)*)$'
+    AllowedPattern: '^(none|s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?(,s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?)*)$'
     ConstraintDescription: must be the value of KOPS_STATE_STORE, such as s3://my-kops-state, or the word none
     Description: >-
       The state store of kops, s3://bucket or s3://bucket/prefix. Separate several by commas. Restores use the backups that
@@ -54,33 +54,39 @@ Parameters:
     Description: >-
       Hours between two backups. Snapshots are kept for IntervalHours x RetainCount hours, so raise the count if you shorten
       the interval.
+  # The counts are strings, because the type Number accepts 0.5 and 30.0, which would stop the functions.
   RetainCount:
-    Type: Number
-    Default: 14
-    MinValue: 2
-    MaxValue: 1000
+    Type: String
+    Default: '14'
+    AllowedPattern: '^([2-9]|[1-9][0-9]{1,2}|1000)$'
+    ConstraintDescription: must be a whole number from 2 to 1000
     Description: Number of snapshots to keep of each volume.
   HourlyRetainCount:
-    Type: Number
-    Default: 24
-    MinValue: 0
-    MaxValue: 1000
+    Type: String
+    Default: '24'
+    AllowedPattern: '^(0|[1-9][0-9]{0,2}|1000)$'
+    ConstraintDescription: must be a whole number from 0 to 1000
     Description: Number of hourly snapshots to keep of each volume beside those. With 0, there are none.
   TargetTags:
     Type: String
     Default: k8s.io/role/master=1
-    AllowedPattern: '^.+=([^,]|\\,)*$'
-    ConstraintDescription: must be like a=1,b=2. SAM cuts a value at its first space, unless it has quotes of its own
+    # (?!...) refuses a tag without =, without a key, or with a key of AWS. A pattern for the whole list would overflow
+    # the stack of Java's regular expressions with 45 long tags.
+    AllowedPattern: '^(?!(.*[^\\],)? *([^=]*,|=|aws:)).+=([^,]|\\,)*$'
+    ConstraintDescription: >-
+      must be like a=1,b=2. Write \, for a comma in a value. Keys that start with aws: aren't allowed. SAM cuts a value at its
+      first space, unless it has quotes of its own
     Description: Volumes with any of these tags are backed up. Format key=value, separated by commas.
   TagsToAdd:
     Type: String
     Default: SnapshotCreator=DLM
-    # (?!...) refuses the keys that would stop the functions. A key is at the start, or after a comma without a backslash.
-    AllowedPattern: '^(?!(.*[^\\],)? *((Name|KubernetesCluster|etcd-backup) *=|(k8s\.io|kubernetes\.io|etcd-backup)/|aws:|dlm:))(.+=([^,]|\\,)*)?$'
+    # The first (?!...) is that of TargetTags. The second refuses the keys that would stop the functions. A key is at the
+    # start, or after a comma without a backslash.
+    AllowedPattern: '^(?!(.*[^\\],)? *([^=]*,|=|aws:))(?!(.*[^\\],)? *((Name|KubernetesCluster|etcd-backup) *=|(k8s\.io|kubernetes\.io|etcd-backup)/|aws:|dlm:))(.+=([^,]|\\,)*)?$'
     ConstraintDescription: >-
-      must be empty, or like a=1,b=2. The keys Name, KubernetesCluster and etcd-backup, and keys that start with k8s.io/,
-      kubernetes.io/, etcd-backup/, aws: or dlm: aren't allowed. SAM cuts a value at its first space, unless it has quotes
-      of its own
+      must be empty, or like a=1,b=2. Write \, for a comma in a value. The keys Name, KubernetesCluster and etcd-backup, and
+      keys that start with k8s.io/, kubernetes.io/, etcd-backup/, aws: or dlm: aren't allowed. SAM cuts a value at its first
+      space, unless it has quotes of its own
     Description: Tags to add to each snapshot. Format key=value, separated by commas.
   SnapshotLock:
     Type: String
@@ -107,10 +113,10 @@ Parameters:
     Default: cron(0 8 * * ? *)
     Description: When to send all findings, in UTC. New findings are sent within 30 minutes anyway.
   DrillIntervalDays:
-    Type: Number
-    Default: 7
-    MinValue: 0
-    MaxValue: 365
+    Type: String
+    Default: '7'
+    AllowedPattern: '^([1-9]?[0-9]|[12][0-9]{2}|3[0-5][0-9]|36[0-5])$'
+    ConstraintDescription: must be a whole number from 0 to 365
     Description: >-
       Days between two drills of a cluster. A drill restores a backup to new volumes and deletes them again. It doesn't touch
       the cluster. With 0, no drill begins by itself.
@@ -126,7 +132,7 @@ Parameters:
     Default: ''
     Description: >-
       Optional. ARNs of the customer managed KMS keys that encrypt etcd volumes or the state store, separated by commas.
-      Add the account's default key for EBS if it is a customer managed key.
+      Add the account's default key for EBS if it is a customer managed key. An alias doesn't work, not even as an ARN.
   RestoreMemorySize:
     Type: Number
     Default: 1769

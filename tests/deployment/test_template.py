@@ -28,7 +28,7 @@ from harness.lambda_runtime import ROOT, FunctionError
 from harness.programs import require, skip_outside_ci
 from harness.shell import blocks, run_with_real_cli, section
 from harness.stack import metric
-from harness.template import policies
+from harness.template import function_properties, policies
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
 TRUST_IN_EC2 = json.dumps(
@@ -600,8 +600,54 @@ TOPIC = "arn:aws:sns:eu-west-2:123456789012:alerts"
 RESERVED_KEYS = ["Name", "KubernetesCluster", "etcd-backup"]
 RESERVED_PREFIXES = ["k8s.io/", "kubernetes.io/", "etcd-backup/", "aws:", "dlm:"]
 FORBIDDEN_KEYS = [*RESERVED_KEYS, *(f"{prefix}x" for prefix in RESERVED_PREFIXES)]
+NO_WHOLE_NUMBERS = ["0.5", "30.0", "1e2", "-1", "+7", " 7", "7d", ""]
+LONG_TAGS = [f"{number:k>128}={'v' * 256}" for number in range(46)]
+# Both lists of tags have these rules.
+GOOD_TAGS = ["a=1,b=2", "a=,b=", "a=b=c,d=e", r"Team=a\,b,Env=prod", r"a=1\,=2", "a=aws:b", ",".join(LONG_TAGS[:45])]
+BAD_TAGS = ["Team=a,b,Env=prod", "a,b=1", "a=1,=2", "a=1, =2", "=1", "a=1,,b=2", ",a=1", "aws:a=1", "a=1, aws:b=2"]
+BAD_TAGS_FOR_FUNCTION = ["a=1,a=1", f"{'a' * 129}=1", f"a={'1' * 257}", ",".join(LONG_TAGS)]
+
+
+def whole_numbers(setting: str, least: int, most: int) -> tuple[str, list[str], dict[str, list[str]]]:
+    good, bad = [str(least), "14", str(most)], [str(least - 1), str(most + 1), *NO_WHOLE_NUMBERS]
+    return setting, [f"from {least} to {most}"], {"": good, "template function": bad, "template": ["014"]}
+
+
 # For each parameter: its variable, words of its refusal, and values by who refuses them.
 PATTERNS = {
+    "StateStore": (
+        "STATE_STORE",
+        ["KOPS_STATE_STORE"],
+        {
+            "": ["none", "s3://abc", "s3://My_old.bucket-1/a/b/", "s3://one/,s3://two/a", f"s3://{'a' * 255}"],
+            "template function": [
+                *("s3://${BUCKET}", "s3://kops-*", "arn:aws:s3:::kops", "s3://arn:aws:s3:::kops", "s3://ab"),
+                *("s3://one,s3://${BUCKET}/a", "s3://bücket", f"s3://{'a' * 256}"),
+            ],
+            "function": [f"s3://one/{'a' * 1024}"],
+        },
+    ),
+    "StartTime": ("START_TIME", [], {"": ["00:00", "23:59"], "template function": ["6:00", "24:00", "06:00:00", ""]}),
+    "IntervalHours": ("INTERVAL_HOURS", [], {"": ["1", "24"], "template function": ["5", "48", *NO_WHOLE_NUMBERS]}),
+    "RetainCount": whole_numbers("RETAIN_COUNT", 2, 1000),
+    "HourlyRetainCount": whole_numbers("HOURLY_RETAIN_COUNT", 0, 1000),
+    "DrillIntervalDays": whole_numbers("DRILL_INTERVAL_DAYS", 0, 365),
+    "SnapshotLock": ("SNAPSHOT_LOCK", [], {"": ["compliance", "none"], "template function": ["off", "None", ""]}),
+    "PermissionsBoundary": (
+        "PERMISSIONS_BOUNDARY",
+        [],
+        {"": ["", "none", "team/limit", "arn:aws:iam::aws:policy/X"], "function": ["a b", "arn:aws:iam::1:role/X"]},
+    ),
+    "TargetTags": (
+        "TARGET_TAGS",
+        ["a=1,b=2", r"\,", "aws:"],
+        {
+            "": GOOD_TAGS,
+            "template function": ["", *BAD_TAGS],
+            "template": [r"a\,b=1"],
+            "function": BAD_TAGS_FOR_FUNCTION,
+        },
+    ),
     "RoleName": (
         "ROLE_NAME",
         ["path", "ARN"],
@@ -621,17 +667,60 @@ PATTERNS = {
     ),
     "TagsToAdd": (
         "TAGS_TO_ADD",
-        RESERVED_KEYS + RESERVED_PREFIXES,
+        [*RESERVED_KEYS, *RESERVED_PREFIXES, r"\,"],
         {
             "": [
+                *GOOD_TAGS,
                 *(tags for key in FORBIDDEN_KEYS for tags in (f"Team{key}=x,a={key}", rf"a=1\,{key}=x")),
                 *("app.kubernetes.io/name=x", "name=x", "Name 2=x", "etcd-backups=x", "k8s-io/a=x", "aws=x,dlm=x"),
             ],
-            "template function": [tags for key in FORBIDDEN_KEYS for tags in (f"{key}=x", f"a=1, {key} =x,b=2")],
-            "function": ["a=1,a=2", f"{'a' * 129}=1", f"a={'1' * 257}"],
+            "template function": [
+                *BAD_TAGS,
+                *(tags for key in FORBIDDEN_KEYS for tags in (f"{key}=x", f"a=1, {key} =x,b=2")),
+            ],
+            "template": [r"a\,b=1"],
+            "function": ["a=1,a=2", *BAD_TAGS_FOR_FUNCTION],
         },
     ),
 }
+
+
+def is_accepted(parameter: dict[str, Any], value: str) -> bool:
+    """Whether CloudFormation accepts a value. It only applies a pattern to a string."""
+    if "AllowedValues" in parameter:
+        return value in map(str, parameter["AllowedValues"])
+    assert parameter["Type"] == "String", "a number may have a fraction"
+    return bool(re.fullmatch(parameter.get("AllowedPattern", ".*"), value))
+
+
+def test_each_parameter_that_the_functions_can_refuse_has_its_patterns(aws):
+    def is_refused(setting):
+        try:
+            aws.invoke("converge", {"action": "plan"}, settings={setting: "? !"})
+        except FunctionError as error:
+            return error.type == "InvalidSetting"
+        return False
+
+    variables = function_properties("converge")["Environment"]["Variables"]
+    # The stack itself names its table.
+    refused = {setting for setting in variables if is_refused(setting)} - {"RESTORES_TABLE"}
+    assert refused == {setting for setting, *_ in PATTERNS.values()}
+
+
+@pytest.mark.parametrize("name", ["RetainCount", "HourlyRetainCount", "DrillIntervalDays"])
+def test_the_pattern_of_a_count_has_its_whole_range(release, name):
+    parameter = json.loads((release / "template.json").read_text())["Parameters"][name]
+    least, most = map(int, re.findall(r"\d+", parameter["ConstraintDescription"]))
+    assert [number for number in range(12_000) if is_accepted(parameter, str(number))] == [*range(least, most + 1)]
+
+
+def test_the_template_accepts_its_defaults_and_the_values_on_the_pages(release):
+    parameters = json.loads((release / "template.json").read_text())["Parameters"]
+    pages = "".join(page.read_text() for page in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")])
+    shown = re.findall(rf"\b({'|'.join(PATTERNS)})=([^\s`'\"$]+)[\s`]", pages)
+    assert {"StateStore", "RetainCount"} <= {name for name, _ in shown}
+    defaults = [(name, str(parameters[name].get("Default", "none"))) for name in PATTERNS]
+    assert [(name, value) for name, value in shown + defaults if not is_accepted(parameters[name], value)] == []
 
 
 @pytest.mark.parametrize("name", PATTERNS)
@@ -640,7 +729,7 @@ def test_the_template_refuses_what_would_stop_the_functions(aws, release, name):
     setting, words, values = PATTERNS[name]
 
     def who_refuses(value):
-        who = [] if re.fullmatch(parameter["AllowedPattern"], value) else ["template"]
+        who = [] if is_accepted(parameter, value) else ["template"]
         try:
             aws.invoke("converge", {"action": "plan"}, settings={setting: value})
         except FunctionError as error:
@@ -663,7 +752,8 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     require("terraform")
     shutil.copytree(cloudformation.release, tmp_path / "etcd-backup")
     [module] = blocks(DEPLOY, "Deploy with Terraform", "terraform")
-    (tmp_path / "main.tf").write_text(module.replace("}", "  retain_count = 20\n  restore_memory_size = 512\n}"))
+    numbers = "retain_count = 20\nhourly_retain_count = 1000.0\ndrill_interval_days = 0\nrestore_memory_size = 512\n"
+    (tmp_path / "main.tf").write_text(module.replace("}", f"{numbers}}}"))
     init = ["terraform", "init", "-no-color"]
     initialized = subprocess.run(init, cwd=tmp_path, env=cloudformation.environment, capture_output=True, text=True)
     if "Failed to query available provider packages" in initialized.stderr:
@@ -677,6 +767,7 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     cloudformation.run("terraform", "apply", "-auto-approve", folder=tmp_path)
     settings = cloudformation.settings()["audit"]
     assert (settings["RETAIN_COUNT"], settings["STATE_STORE"]) == ("20", "s3://my-kops-state")
+    assert (settings["HOURLY_RETAIN_COUNT"], settings["DRILL_INTERVAL_DAYS"]) == ("1000", "0")
     restore = cloudformation.boto("lambda").get_function_configuration(FunctionName="etcd-backup-restore")
     assert int(restore["MemorySize"]) == 512
     specs = [f"{bucket}/k8s.a.tld/cluster-completed.spec" for bucket in (STATE_STORE, "other")]
