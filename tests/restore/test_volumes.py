@@ -101,6 +101,17 @@ def test_a_target_tag_never_gives_a_volume_to_another_member(aws, target):
     assert {member: aws.ec2.tags[id] for member, id in volumes_of(answer).items()} == before
 
 
+@pytest.mark.parametrize(("kops", "role"), [("1.36", "control-plane"), ("1.25", "master")])
+@pytest.mark.parametrize("others", [{}, {"backup": "etcd"}], ids=["alone", "with another"])
+def test_a_target_tag_never_overwrites_a_tag_by_which_nodes_find_a_volume(aws, kops, role, others):
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), kops=kops)
+    aws.settings["TARGET_TAGS"] = ",".join([f"k8s.io/role/{role}=true", *map("=".join, others.items())])
+    cluster.back_up()
+    answer = aws.plan_and_restore({"cluster": cluster.name})
+    assert_runs_on(aws, cluster, volumes_of(answer))
+    assert aws.ec2.tags[cluster.volumes["main/a"]].items() >= (others | {f"k8s.io/role/{role}": "1"}).items()
+
+
 def test_old_data_gets_the_version_of_etcd_that_control_plane_nodes_have_now(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     before_upgrade = cluster.back_up()["main/a"]

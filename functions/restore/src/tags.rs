@@ -61,8 +61,10 @@ pub fn of_member(
     set(&mut tags, tags::NAME, &tags::volume_name(cluster, key));
     set(&mut tags, tags::ROLE_MASTER, "1");
     set(&mut tags, tags::ROLE_CONTROL_PLANE, "1");
+    // With another value of a role tag, no node would find the volume.
+    // Test: `test_a_target_tag_never_overwrites_a_tag_by_which_nodes_find_a_volume`.
     if !settings.targets(&tags)
-        && let Some((key, value)) = settings.neutral_target_tags().next()
+        && let Some((key, value)) = settings.neutral_target_tags().find(|(key, _)| !tags::is_needed_by_kops(key))
     {
         set(&mut tags, key, value);
     }
