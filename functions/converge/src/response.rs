@@ -166,7 +166,8 @@ fn warnings(actual: &Actual, shell: &Shell) -> Vec<String> {
     let mut warnings = Vec::new();
     for Policy { id, state, .. } in &actual.other_policies {
         let advice = keep_or_adopt(shell, id);
-        warnings.push(format!("There is another DLM policy for these volumes. Its state is {state}. {advice}"));
+        // converge only sees its target tags, which may be those of an EKS cluster.
+        warnings.push(format!("Another DLM policy may be for these volumes. Its state is {state}. {advice}"));
     }
     let [ours, others @ ..] = &actual.dlm_policies[..] else {
         return warnings;

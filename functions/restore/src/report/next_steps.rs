@@ -34,7 +34,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
             _ => "The volumes that are left may have newer data. To keep it",
         };
         steps.push(
-            advice!("{why}, first take a backup, and then plan again:")
+            advice!("{why}, first take a backup, and then plan again, unless you have just done so:")
                 .command(shell.etcd_backup("backup", plan.cluster())),
         );
     }

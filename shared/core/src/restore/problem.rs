@@ -283,9 +283,10 @@ impl Problem {
                 "{cluster} was never restored, as far as this record shows. To see in which state the cluster is:"
             )
             .command(shell.audit(Some(cluster))),
-            Self::NothingToCancel => {
-                advice!("There is nothing to cancel, because no such restore of {cluster} is unfinished.")
-            }
+            Self::NothingToCancel => advice!(
+                "There is nothing to cancel, because no such restore of {cluster} is unfinished. If you know of a \
+                 restore, check the cluster's name."
+            ),
             Self::TooLateToCancel { id, is_paused } => advice!(
                 "The restore {id} can't be cancelled any more, because it has begun to replace the control-plane \
                  nodes."
