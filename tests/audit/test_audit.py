@@ -143,12 +143,32 @@ def test_the_printed_command_keeps_a_volume_that_would_be_deleted_with_its_contr
 def test_the_printed_command_replaces_a_control_plane_node_that_is_cut_off(aws):
     cluster = aws.cluster()
     node = cluster.attached()["main/c"]
+    aws.advance(hours=4)
     aws.ec2.snapshots[cluster.back_up()["main/c"]].live_until = aws.now - timedelta(hours=3)
     check_clusters(aws)
     control_plane_nodes = {*cluster.control_plane_nodes}
     run_commands(aws, aws.invoke("audit", {})["text"])
     aws.advance(minutes=5)
     assert control_plane_nodes - {*cluster.control_plane_nodes} == {node}
+
+
+@pytest.mark.parametrize("event", [{}, {"clusters": ["a.tld"]}, {"clusters": ["b.tld"]}], ids=str)
+def test_a_second_policy_is_only_spare_if_the_first_targets_the_volumes_of_all_clusters(aws, event):
+    for name in ("a.tld", "b.tld"):
+        aws.cluster(name, control_plane_nodes=1)
+    first = aws.policies[aws.invoke("converge", {})["policy_id"]]
+    aws.advance(minutes=1)
+    second = aws.boto("dlm").create_lifecycle_policy(
+        ExecutionRoleArn=first.role_arn,
+        Description=first.description,
+        State="ENABLED",
+        PolicyDetails=first.details | {"TargetTags": tag_list({"KubernetesCluster": "b.tld"})},
+    )
+    assert f"--policy-id {second['PolicyId']}\n" in aws.invoke("audit", event)["text"]
+
+    first.details["TargetTags"] = tag_list({"KubernetesCluster": "a.tld"})
+    text = aws.invoke("audit", event)["text"]
+    assert "is enough" not in text and "delete-lifecycle-policy" not in text
 
 
 def test_the_printed_commands_help_if_there_has_never_been_a_policy(aws):

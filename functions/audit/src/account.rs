@@ -40,6 +40,8 @@ pub struct Account {
     pub dlm_failure: Option<AwsError>,
     /// The tags that stop the working policy. They are from all volumes, even if only some clusters are audited.
     pub duplicate_tags: Vec<DuplicateTag>,
+    /// Whether the working policy misses an etcd volume of any cluster, even if only some clusters are audited.
+    pub has_untargeted_volume: bool,
     /// The latest stop of our policy, if the policy has taken no snapshot of any cluster since.
     pub dlm_stop: Option<Stop>,
     /// The etcd volumes, all other volumes that DLM takes snapshots of, and those that restores created or replaced.
@@ -207,7 +209,9 @@ impl Account {
             ..Self::default()
         };
         if let Some(policy) = account.working_policy() {
+            let has_untargeted_volume = account.etcd_volumes().any(|volume| !policy.targets(&volume.tags));
             account.duplicate_tags = dlm::duplicate_tags(&policy.details, &account.volumes);
+            account.has_untargeted_volume = has_untargeted_volume;
         }
         Ok(account)
     }

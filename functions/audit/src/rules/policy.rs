@@ -112,6 +112,10 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let next_step = advice!("See what converge would change. Only agree if that is intended:");
         findings.push(ask(message, next_step));
     }
+    // The other policy may be the only one that takes snapshots of a cluster.
+    if context.account.is_dlm_stopped() || context.account.has_untargeted_volume {
+        return findings;
+    }
     for Policy { id, .. } in others {
         let message = format!("There is another DLM policy for the etcd volumes: {id}. {} is enough.", policy.id);
         let delete = context.shell.aws("dlm delete-lifecycle-policy").option("--policy-id", id);
