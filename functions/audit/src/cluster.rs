@@ -24,7 +24,7 @@ pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
 const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// A new control-plane node attaches its etcd volumes within this time (an estimate). Without it, each rolling update
 /// of a single node would be a finding. Test: `test_ordinary_days_are_silent`.
-const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
+pub const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 
 /// The time between two backups of kops, unless its spec has a longer one (etcd-manager's `--backup-interval`).
 const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);

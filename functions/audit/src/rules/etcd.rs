@@ -11,7 +11,7 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use super::volumes::remove_from_cluster;
-use crate::cluster::AuditedCluster;
+use crate::cluster::{AuditedCluster, BOOTED_WITHIN};
 use crate::context::Context;
 use crate::finding::{ETCD_IS_FULL, Finding, Kind};
 
@@ -42,9 +42,22 @@ impl Read<'_> {
         self.metadata.has_leases.then_some(lag)
     }
 
-    /// Whether another member has more changes than can have been made since this snapshot.
-    fn is_behind(&self, other: &Self) -> bool {
-        let seconds = (other.at.duration_since(self.at) + REPLICATED_WITHIN).as_secs();
+    /// Whether its data was much older than that of another member.
+    fn is_cut_off(&self, newest: &[Self]) -> bool {
+        self.lag().zip(newest.iter().filter_map(Self::lag).min()).is_some_and(|(own, least)| own - least > LAG_MAX)
+    }
+
+    /// Whether another member has more changes than can have been made since this member's last one.
+    ///
+    /// A volume stands still while its node is away, so a rolling update would otherwise look like lost writes.
+    /// Test: `test_a_rolling_update_across_the_run_is_no_finding`.
+    fn has_lost_writes(&self, other: &Self) -> bool {
+        self.is_behind(other, if self.metadata.has_leases { self.metadata.data_at } else { self.at })
+    }
+
+    /// Whether another member has more changes than can have been made between `since` and that member's snapshot.
+    fn is_behind(&self, other: &Self, since: Timestamp) -> bool {
+        let seconds = (other.at.duration_since(since) + REPLICATED_WITHIN).as_secs();
         let has_later_data = self.at >= other.at && self.metadata.data_at > other.metadata.data_at;
         let possible = if has_later_data { 0 } else { u64::try_from(seconds).unwrap_or(0) * REVISIONS_PER_SECOND_MAX };
         other.key != self.key
@@ -102,26 +115,37 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
 }
 
 fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Read]) -> Option<Finding> {
-    if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
+    if !own.is_cut_off(newest) {
         return None;
     }
-    let message = advice!(
-        "{} of {} is cut off from the other members: its snapshot from {} has data from {}.",
-        own.key,
-        cluster.name,
-        utc(own.at),
-        utc(own.metadata.data_at)
-    );
-    if cluster.health.is_removed(own.key) {
-        let message = message.and("kops's spec no longer has this member.");
+    let (key, name, at, data_at) = (own.key, &cluster.name, utc(own.at), utc(own.metadata.data_at));
+    let evidence = format!("its snapshot from {at} has data from {data_at}");
+    let is_cut_off = advice!("{key} of {name} is cut off from the other members: {evidence}.");
+    let may_be_cut_off = advice!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
+    if cluster.health.is_removed(key) {
+        let message = is_cut_off.and("kops's spec no longer has this member.");
         let latest = newest.iter().max_by_key(|read| read.metadata.data_at)?;
-        let next_step = after_removal(context, cluster, own.key, latest).topic("change-members");
+        let next_step = after_removal(context, cluster, key, latest).topic("change-members");
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step));
     }
-    let next_step = match &cluster.etcd.volumes[own.key][0].attachment {
-        None => "Find out why no control-plane node has attached its volume.".into(),
-        Some(attachment) => advice!("Replace its control-plane node. This deletes no volume:")
-            .command(context.shell.terminate([&attachment.instance])),
+    let (message, next_step) = match &cluster.etcd.volumes[key][0].attachment {
+        None => (may_be_cut_off, "Find out why no control-plane node has attached its volume.".into()),
+        // The snapshot says nothing about this node. To terminate two such nodes would cost the quorum.
+        // Test: `test_a_cluster_that_starts_during_the_run_keeps_its_nodes`.
+        Some(attachment) if own.at < attachment.since + BOOTED_WITHIN => (
+            may_be_cut_off,
+            advice!(
+                "Its node has only started since, so it may have caught up. When that node has run for {} minutes, \
+                 take a backup, and audit again:",
+                BOOTED_WITHIN.as_mins()
+            )
+            .command(context.shell.etcd_backup("backup", name)),
+        ),
+        Some(attachment) => (
+            is_cut_off,
+            advice!("Replace its control-plane node. This deletes no volume:")
+                .command(context.shell.terminate([&attachment.instance])),
+        ),
     };
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
@@ -167,7 +191,7 @@ fn wrong_data(
     let message = if let Some(fault) = own.metadata.fault {
         format!("{key} of {name} has a faulty copy of the data in its snapshot from {at}: {fault}.")
     } else {
-        let other = all.iter().find(|other| own.is_behind(other))?;
+        let other = all.iter().find(|other| own.has_lost_writes(other))?;
         format!(
             "{key} of {name} has lost writes, or is cut off: its snapshot from {at} has the revision {}, but that of \
              {} from {} has {}.",
@@ -177,7 +201,12 @@ fn wrong_data(
             other.metadata.revision
         )
     };
-    let is_sound = |read: &&Read| read.metadata.fault.is_none() && !all.iter().any(|other| read.is_behind(other));
+    // A member that was away has lost no writes, but it may still be away, so the quorum can't rely on it.
+    // Test: `a_member_that_is_behind_does_not_count_for_the_repair_of_another`.
+    let is_sound = |read: &&Read| {
+        let is_behind = read.is_cut_off(newest) || all.iter().any(|other| read.is_behind(other, read.at));
+        read.metadata.fault.is_none() && !is_behind
+    };
     let sound = newest.iter().filter(is_sound).filter(|read| !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
