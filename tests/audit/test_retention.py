@@ -293,7 +293,7 @@ def test_locked_snapshots_are_no_surplus(aws):
 
 @pytest.mark.parametrize("daily_age", [None, "14 DAYS"])
 @pytest.mark.slow
-def test_a_lowered_retention_is_silent(aws, daily_age):
+def test_a_lowered_retention_leaves_no_surplus(aws, daily_age):
     cluster = managed_cluster(aws, daily_age, HOURLY_RETAIN_COUNT="0")
     for _ in range(5):
         assert found_after(aws, days=1) == []
@@ -308,7 +308,7 @@ def test_a_lowered_retention_is_silent(aws, daily_age):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hours", [1, 6, 24])
-def test_retention_by_age_is_silent_at_any_time_and_after_a_restore(aws, hours):
+def test_retention_by_age_shows_no_gap_at_any_time_or_after_a_restore(aws, hours):
     aws.dlm_delay_seconds = (0, 3500)
     cluster = managed_cluster(aws, "2 DAYS", INTERVAL_HOURS=str(hours), RETAIN_COUNT=str(48 // hours))
     aws.advance(days=3)

@@ -30,6 +30,7 @@ USUAL_CASES = {
     "test_a_loss_is_told_once_and_does_not_hide_the_next",
     "test_a_rebuilt_cluster_pages_once_and_is_ok_after_accept",
     "test_a_replica_that_falls_behind_is_told_once",
+    "test_many_leftovers_warn_once_and_never_beside_a_loss_until_they_are_pruned",
     "test_a_state_store_that_is_denied_resolves_nothing",
     # The commands, also with a restore that is killed and resumed, and their output on the pages
     "test_cli.py",

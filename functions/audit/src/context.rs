@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use etcd_backup_aws::dlm::Orphan;
+use etcd_backup_core::cluster::tags::cluster_of;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
@@ -39,6 +40,8 @@ pub struct Context<'a> {
     pub off: BTreeSet<ClusterName>,
     /// The snapshots that DLM will never delete, by volume.
     pub orphans: HashMap<&'a VolumeId, Vec<(&'a Snapshot, Orphan)>>,
+    /// How many of these are past their retention and aren't locked, by cluster. A cluster without any is left out.
+    pub expired_orphans: HashMap<ClusterName, usize>,
     /// The snapshots that our DLM policy took, by volume.
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
 }
@@ -53,6 +56,9 @@ impl<'a> Context<'a> {
         let taken = account.snapshots.iter().filter(|one| account.has_taken(one));
         let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
         let orphans = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
+        let expired = orphans.iter().filter(|(one, orphan)| {
+            now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
+        });
         let daily = account.actual(&settings.daily).unwrap_or(settings.daily);
         Self {
             settings,
@@ -66,6 +72,7 @@ impl<'a> Context<'a> {
             clusters,
             deleted,
             off: off.into_keys().collect(),
+            expired_orphans: expired.filter_map(|(one, _)| cluster_of(&one.tags)).counts(),
             orphans: orphans.into_iter().into_group_map_by(|(snapshot, _)| &snapshot.volume_id),
             taken: taken.into_group_map_by(|snapshot| &snapshot.volume_id),
         }

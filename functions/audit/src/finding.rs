@@ -60,7 +60,7 @@ pub enum Kind {
     PolicyUnmanaged,
     /// The running etcd has a problem.
     EtcdWarning,
-    /// A volume has fewer snapshots than DLM should keep, or far more.
+    /// A volume has fewer snapshots than DLM should keep, or far more, or a cluster has very many leftovers.
     RetentionWrong,
     /// The replica of kops's state store gets no new backups, or can't be listed.
     ReplicaStale,

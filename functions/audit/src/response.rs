@@ -10,8 +10,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::context::Context;
-use crate::finding::{Finding, Kind, Severity};
+use crate::finding::{Finding, Severity};
 use crate::rules::Results;
+use crate::rules::snapshots::may_need_orphans;
 use crate::summary::ClusterSummary;
 use crate::unchecked;
 
@@ -112,19 +113,13 @@ impl Audit {
 
 /// They may include snapshots of the control-plane nodes' root volumes, because kops adds the role tag to these, too.
 fn orphaned_snapshots(context: &Context, findings: &[Finding]) -> OrphanedSnapshots {
-    let account = context.account;
-    // The orphaned snapshots of a lost cluster are its backups, so they aren't offered for deletion.
-    let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
-    let lost = BTreeSet::from_iter(losses.flat_map(Finding::all_clusters));
+    let lost = may_need_orphans(findings);
     let is_needed = |tags: &Tags| !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster));
     let mut orphaned = Vec::from_iter(context.orphans.values().flatten());
-    orphaned.retain(|(one, _)| account.dlm_failure.is_none() && !is_needed(&one.tags));
-    let expired = orphaned.iter().filter(|(one, orphan)| {
-        context.now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
-    });
+    orphaned.retain(|(one, _)| context.account.dlm_failure.is_none() && !is_needed(&one.tags));
     OrphanedSnapshots {
         count: orphaned.len(),
-        clusters: expired.filter_map(|(one, _)| cluster_of(&one.tags)).collect(),
+        clusters: context.expired_orphans.keys().filter(|name| !lost.contains(name)).cloned().collect(),
         gib: orphaned.iter().map(|(one, _)| i64::from(one.size_gib)).sum(),
     }
 }

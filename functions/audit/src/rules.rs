@@ -53,6 +53,7 @@ pub fn run(context: &Context) -> Results {
         verdicts.insert(name.clone(), verdict);
         symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
     }
+    symptoms.extend(snapshots::orphans_pile_up(context, &symptoms));
     for finding in &mut symptoms {
         state_store::hold_back_advice(context, finding);
     }

@@ -17,6 +17,7 @@ use etcd_backup_core::cluster::{Attachment, Snapshot, SnapshotState, Volume, Vol
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::lock::{Lock, LockMode};
 use etcd_backup_core::restore::{
     Action, Check, DailyRun, Event as RestoreEvent, Obstacle, Plan, Problem, Restore, Stage, Warning,
 };
@@ -426,6 +427,11 @@ fn wrong_policies_and_restores() {
     assert_snapshot!(found(|account| account.policies.ours.clear()), @"policy_missing");
     assert_snapshot!(found(|account| account.policies.ours[0].state = "DISABLED".to_owned()), @"policy_missing");
     assert_snapshot!(found(|account| account.policies.ours.push(account.policies.ours[0].clone())), @"policy_unmanaged");
+    // The second one isn't spare while the first one is stopped.
+    assert_snapshot!(found(|account| {
+        account.policies.ours.push(account.policies.ours[0].clone());
+        account.policies.ours[0].state = "DISABLED".to_owned();
+    }), @"policy_missing");
     let denied = AwsError { code: Some("AccessDenied".into()), ..AwsError::permanent("dlm:GetLifecyclePolicy", "") };
     assert_snapshot!(found(|account| account.dlm_failure = Some(denied)), @"policy_unmanaged");
     // Until it is adopted, a missed run matters, but tags don't.
@@ -607,13 +613,17 @@ fn a_member_that_lacks_changes_is_named() {
     // How much later than the others the snapshot of b was taken, how much later its data is, and its revision.
     for (taken, data, revision, expected) in [
         (2, 2, 899_996, "etcd_warning main/b"),
-        (7, 0, 899_996, "etcd_warning main/b"),
+        (7, 6, 899_996, "etcd_warning main/b"),
         // It is cut off, but one of its Leases has a time in the future.
         (-14, 0, 102, "etcd_warning main/b"),
         // The changes are on their way, or were made after its snapshot.
         (2, 0, 899_996, ""),
         (-14, -14, 899_000, ""),
         (7, 7, 900_100, ""),
+        // Its node was away, for example in a rolling update.
+        (7, 0, 899_996, ""),
+        (7, -240, 895_000, ""),
+        (-14, -3000, 800_000, ""),
     ] {
         let found = found(|account| {
             snapshot_of(account, "snap-main-b-22-06-30").started += SignedDuration::from_secs(taken);
@@ -622,6 +632,11 @@ fn a_member_that_lacks_changes_is_named() {
         });
         assert_eq!(found, expected, "{taken} {data} {revision}");
     }
+    // Without Leases, the time of its data says nothing, and no other rule finds a member that is cut off.
+    assert_snapshot!(found(|account| {
+        let metadata = metadata(account, "b");
+        (metadata.has_leases, metadata.data_at, metadata.revision) = (false, time("10T00:00"), 800_000);
+    }), @"etcd_warning main/b");
     // The revisions of another etcd say nothing.
     assert_snapshot!(found(|account| {
         metadata(account, "b").revision = 102;
@@ -643,6 +658,48 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
     assert!(one.contains("delete-tags --region eu-west-2 --resources vol-main-b"), "{one}");
     let two = faulty("b,c");
     assert!(two.contains("The same applies to main/c.") && !two.contains("delete-tags"), "{two}");
+}
+
+#[test]
+fn a_member_that_is_behind_does_not_count_for_the_repair_of_another() {
+    // How much later than the others the snapshot of c was taken, and how much later its data is.
+    for (taken, data) in [(7, -240), (7, -7200), (-14, -7200)] {
+        let text = text("a,b,c", |account| {
+            metadata(account, "b").fault = Some(Fault::BrokenObjects(1));
+            snapshot_of(account, "snap-main-c-22-06-30").started += SignedDuration::from_secs(taken);
+            metadata(account, "c").data_at += SignedDuration::from_secs(data);
+            metadata(account, "c").revision -= data.unsigned_abs() * 10;
+        });
+        assert!(text.contains("Too few sound members") && !text.contains("delete-tags"), "{taken} {data}: {text}");
+    }
+}
+
+#[test]
+fn only_a_node_that_is_older_than_the_evidence_is_replaced() {
+    let attached_at = |at: &str| {
+        text("a,b,c", |account| {
+            metadata(account, "b").data_at = time("21T20:00");
+            volume_of(account, "vol-main-b").attachment.as_mut().unwrap().since = time(at);
+        })
+    };
+    assert!(attached_at("22T06:20").contains("terminate-instances"));
+    assert_eq!(attached_at("22T06:21"), attached_at("22T07:10"));
+    assert_snapshot!(attached_at("22T06:21"), @"
+    WARNING  k8s  etcd_warning
+    main/b of k8s was switched off, or is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-21 20:00 UTC.
+    Its node has only started since, so it may have caught up. When that node has run for 10 minutes, take a backup, and audit again:
+    etcd-backup backup k8s --region eu-west-2
+    More: etcd-backup explain etcd_warning
+    ");
+    assert_snapshot!(text("a,b,c", |account| {
+        metadata(account, "b").data_at = time("21T20:00");
+        volume_of(account, "vol-main-b").attachment = None;
+    }), @"
+    WARNING  k8s  etcd_warning
+    main/b of k8s was switched off, or is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-21 20:00 UTC.
+    Find out why no control-plane node has attached its volume.
+    More: etcd-backup explain etcd_warning
+    ");
 }
 
 /// The audit of a cluster with these backups of kops, and the spec of `main`.
@@ -1051,6 +1108,57 @@ fn snapshots_that_pile_up() {
     assert_snapshot!(with(25, |a| a.policies.ours[0].tags.clear()), @"policy_unmanaged");
     assert_snapshot!(with(0, |a| schedules(a).truncate(1)), @"");
     assert!(!with(25, |a| lose(a, &["vol-main-b", "vol-main-c"])).contains("retention_wrong"));
+}
+
+/// Adds snapshots of a volume that is gone. They are past their retention.
+fn add_orphans(account: &mut Account, number: i64) {
+    let gone = Volume { id: "vol-gone".into(), ..volume("events", "a", "a,b,c") };
+    let times = (0..number).map(|minute| time("03T00:00") - SignedDuration::from_mins(minute));
+    account.snapshots.extend(times.map(|started| snapshot(&gone, SCHEDULE_NAME, started)));
+}
+
+#[test]
+fn orphans_that_pile_up() {
+    let with = |number, change: Damage| {
+        found(|account| {
+            add_orphans(account, number);
+            change(account);
+        })
+    };
+    assert_snapshot!(with(1_000, |_| {}), @"");
+    assert_snapshot!(with(1_001, |_| {}), @"retention_wrong");
+    assert_snapshot!(with(1_001, |a| a.snapshots.last_mut().unwrap().started = time("10T00:00")), @"");
+    assert_snapshot!(with(1_001, |account| {
+        let lock = Lock { mode: LockMode::Governance, since: time("22T00:00"), until: time("29T00:00") };
+        account.locks.insert(account.snapshots.last().unwrap().id.clone(), lock);
+    }), @"");
+    assert_snapshot!(with(1_001, |a| lose(a, &["vol-main-b"])), @"volume_missing main/b");
+    assert_snapshot!(with(1_001, has_no_backup), @"not_restorable");
+    assert_snapshot!(with(1_001, |a| restored(a, &[(Stage::StartingEtcd, "22T07:20")])), @"");
+    assert_snapshot!(with(1_001, |account| {
+        account.with_control_plane.insert("k8s".into(), 0);
+        account.volumes.iter_mut().for_each(|volume| volume.attachment = None);
+    }), @"");
+    assert_snapshot!(with(1_001, |account| {
+        account.policies = Policies::default();
+        account.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"));
+    }), @"");
+    // It hides no other finding of its kind.
+    assert_snapshot!(text("a,b,c", |account| {
+        add_orphans(account, 1_026);
+        account.snapshots.retain(|snapshot| snapshot.started != time("20T06:00"));
+    }), @"
+    WARNING  k8s  retention_wrong
+    k8s lacks the snapshots of 1 of the last 14 daily runs: 2026-11-20 06:00 UTC.
+    Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.
+    More: etcd-backup explain retention_wrong
+
+    WARNING  k8s  retention_wrong
+    k8s has 1026 snapshots that are past their retention, and that DLM will never delete, for example of replaced nodes. They cost money, and count for the Region's quota.
+    To see what can be deleted:
+    etcd-backup prune k8s --region eu-west-2 --dry-run
+    More: etcd-backup explain retention_wrong
+    ");
 }
 
 #[test]

@@ -21,6 +21,8 @@ use crate::runs::Runs;
 /// Without a snapshot for this long, a change of the DLM policy is no excuse. A policy that is changed each day would
 /// otherwise hide a dead DLM for ever. Test: `missing_snapshots`.
 const GAP_AFTER_POLICY_CHANGE: SignedDuration = SignedDuration::from_hours(48);
+/// Nine rolling updates of three nodes leave more snapshots than this. They then cost over twice as much as the backups.
+const EXPIRED_ORPHANS_MAX: usize = 1_000;
 /// How many volumes or snapshots a message names.
 const NAMED_MAX: usize = 3;
 /// How many snapshots a command tags (EC2 API reference, `CreateTags`). The next audit has the rest.
@@ -194,7 +196,7 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
         let overdue = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
         let unlocked = overdue.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();
         // After a retention is lowered, a working DLM leaves the snapshots that have the old age limit, or a lock.
-        // Test: `test_a_lowered_retention_is_silent`.
+        // Test: `test_a_lowered_retention_leaves_no_surplus`.
         let are_from_before_change =
             unlocked.iter().all(|one| (policy.created..policy.modified).contains(&one.started));
         if unlocked.len() <= schedule.retain_count as usize || are_from_before_change {
@@ -212,6 +214,30 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
         findings.push(Finding::warning(Kind::RetentionWrong, message, next_step).of_volume(volume).with_cause(cause));
     }
     findings
+}
+
+/// A cluster has many snapshots that only `prune` deletes. `others` are the findings of all other rules.
+pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
+    let lost = may_need_orphans(others);
+    // `prune` refuses a cluster that doesn't run. For a deleted one, it would delete the last backups.
+    let running = context.clusters.values().filter(|cluster| cluster.is_running() && !lost.contains(&cluster.name));
+    let findings = running.filter_map(|AuditedCluster { name, .. }| {
+        let number = context.expired_orphans.get(name).filter(|number| **number > EXPIRED_ORPHANS_MAX)?;
+        let message = format!(
+            "{name} has {number} snapshots that are past their retention, and that DLM will never delete, for example \
+             of replaced nodes. They cost money, and count for the Region's quota."
+        );
+        let next_step =
+            advice!("To see what can be deleted:").command(context.shell.etcd_backup("prune", name).words("--dry-run"));
+        Some(Finding::warning(Kind::RetentionWrong, message, next_step).of_cluster(name).with_cause("orphans"))
+    });
+    findings.collect()
+}
+
+/// The clusters that may be lost. Their orphaned snapshots are their backups, so they aren't offered for deletion.
+pub fn may_need_orphans(findings: &[Finding]) -> BTreeSet<&ClusterName> {
+    let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
+    losses.flat_map(Finding::all_clusters).collect()
 }
 
 /// Checks the tags of the snapshots that our DLM policy took of each volume.
