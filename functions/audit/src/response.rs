@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::finding::{Finding, Severity};
 use crate::rules::Results;
-use crate::rules::snapshots::may_need_orphans;
+use crate::rules::snapshots::possibly_lost;
 use crate::summary::ClusterSummary;
 use crate::unchecked;
 
@@ -113,7 +113,7 @@ impl Audit {
 
 /// They may include snapshots of the control-plane nodes' root volumes, because kops adds the role tag to these, too.
 fn orphaned_snapshots(context: &Context, findings: &[Finding]) -> OrphanedSnapshots {
-    let lost = may_need_orphans(findings);
+    let lost = possibly_lost(findings);
     let is_needed = |tags: &Tags| !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster));
     let mut orphaned = Vec::from_iter(context.orphans.values().flatten());
     orphaned.retain(|(one, _)| context.account.dlm_failure.is_none() && !is_needed(&one.tags));

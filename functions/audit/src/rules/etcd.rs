@@ -47,17 +47,27 @@ impl Read<'_> {
         self.lag().zip(newest.iter().filter_map(Self::lag).min()).is_some_and(|(own, least)| own - least > LAG_MAX)
     }
 
-    /// Whether another member has more changes than can have been made since this member's last one.
+    /// Whether it lacks changes that were made while it ran. Without Leases, it may have run until its snapshot.
     ///
     /// A volume stands still while its node is away, so a rolling update would otherwise look like lost writes.
     /// Test: `test_a_rolling_update_across_the_run_is_no_finding`.
     fn has_lost_writes(&self, other: &Self) -> bool {
-        self.is_behind(other, if self.metadata.has_leases { self.metadata.data_at } else { self.at })
+        let ran_until = if self.metadata.has_leases { self.metadata.data_at } else { self.at };
+        self.lacks_changes_before(ran_until, other)
     }
 
-    /// Whether another member has more changes than can have been made between `since` and that member's snapshot.
-    fn is_behind(&self, other: &Self, since: Timestamp) -> bool {
-        let seconds = (other.at.duration_since(since) + REPLICATED_WITHIN).as_secs();
+    /// Whether a quorum can rely on it. A member that was away at its snapshot may still be away.
+    ///
+    /// Test: `a_member_that_is_behind_does_not_count_for_the_repair_of_another`.
+    fn is_sound(&self, all: &[Self], newest: &[Self]) -> bool {
+        self.metadata.fault.is_none()
+            && !self.is_cut_off(newest)
+            && !all.iter().any(|other| self.lacks_changes_before(self.at, other))
+    }
+
+    /// Whether another member is ahead by more changes than can have been made after `time`.
+    fn lacks_changes_before(&self, time: Timestamp, other: &Self) -> bool {
+        let seconds = (other.at.duration_since(time) + REPLICATED_WITHIN).as_secs();
         let has_later_data = self.at >= other.at && self.metadata.data_at > other.metadata.data_at;
         let possible = if has_later_data { 0 } else { u64::try_from(seconds).unwrap_or(0) * REVISIONS_PER_SECOND_MAX };
         other.key != self.key
@@ -120,20 +130,20 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
     }
     let (key, name, at, data_at) = (own.key, &cluster.name, utc(own.at), utc(own.metadata.data_at));
     let evidence = format!("its snapshot from {at} has data from {data_at}");
-    let is_cut_off = advice!("{key} of {name} is cut off from the other members: {evidence}.");
-    let may_be_cut_off = advice!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
+    let certain = advice!("{key} of {name} is cut off from the other members: {evidence}.");
+    let uncertain = advice!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
     if cluster.health.is_removed(key) {
-        let message = is_cut_off.and("kops's spec no longer has this member.");
+        let message = certain.and("kops's spec no longer has this member.");
         let latest = newest.iter().max_by_key(|read| read.metadata.data_at)?;
         let next_step = after_removal(context, cluster, key, latest).topic("change-members");
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step));
     }
     let (message, next_step) = match &cluster.etcd.volumes[key][0].attachment {
-        None => (may_be_cut_off, "Find out why no control-plane node has attached its volume.".into()),
-        // The snapshot says nothing about this node. To terminate two such nodes would cost the quorum.
+        None => (uncertain, "Find out why no control-plane node has attached its volume.".into()),
+        // The snapshot says nothing about this node, and the cluster may have several such healthy nodes.
         // Test: `test_a_cluster_that_starts_during_the_run_keeps_its_nodes`.
         Some(attachment) if own.at < attachment.since + BOOTED_WITHIN => (
-            may_be_cut_off,
+            uncertain,
             advice!(
                 "Its node has only started since, so it may have caught up. When that node has run for {} minutes, \
                  take a backup, and audit again:",
@@ -142,7 +152,7 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
             .command(context.shell.etcd_backup("backup", name)),
         ),
         Some(attachment) => (
-            is_cut_off,
+            certain,
             advice!("Replace its control-plane node. This deletes no volume:")
                 .command(context.shell.terminate([&attachment.instance])),
         ),
@@ -201,13 +211,7 @@ fn wrong_data(
             other.metadata.revision
         )
     };
-    // A member that was away has lost no writes, but it may still be away, so the quorum can't rely on it.
-    // Test: `a_member_that_is_behind_does_not_count_for_the_repair_of_another`.
-    let is_sound = |read: &&Read| {
-        let is_behind = read.is_cut_off(newest) || all.iter().any(|other| read.is_behind(other, read.at));
-        read.metadata.fault.is_none() && !is_behind
-    };
-    let sound = newest.iter().filter(is_sound).filter(|read| !cluster.health.is_removed(read.key));
+    let sound = newest.iter().filter(|read| read.is_sound(all, newest) && !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
         let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")

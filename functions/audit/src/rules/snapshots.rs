@@ -218,7 +218,7 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
 
 /// A cluster has many snapshots that only `prune` deletes. `others` are the findings of all other rules.
 pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
-    let lost = may_need_orphans(others);
+    let lost = possibly_lost(others);
     // `prune` refuses a cluster that doesn't run. For a deleted one, it would delete the last backups.
     let running = context.clusters.values().filter(|cluster| cluster.is_running() && !lost.contains(&cluster.name));
     let findings = running.filter_map(|AuditedCluster { name, .. }| {
@@ -235,7 +235,7 @@ pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
 }
 
 /// The clusters that may be lost. Their orphaned snapshots are their backups, so they aren't offered for deletion.
-pub fn may_need_orphans(findings: &[Finding]) -> BTreeSet<&ClusterName> {
+pub fn possibly_lost(findings: &[Finding]) -> BTreeSet<&ClusterName> {
     let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
     losses.flat_map(Finding::all_clusters).collect()
 }
