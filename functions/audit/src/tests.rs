@@ -1143,16 +1143,13 @@ fn orphans_that_pile_up() {
         account.policies = Policies::default();
         account.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"));
     }), @"");
-    // It hides no other finding of its kind.
-    assert_snapshot!(text("a,b,c", |account| {
-        add_orphans(account, 1_026);
+    // It is another finding than that about missing runs, so each is sent.
+    let audit = audit_after(|account| {
+        add_orphans(account, 1_001);
         account.snapshots.retain(|snapshot| snapshot.started != time("20T06:00"));
-    }), @"
-    WARNING  k8s  retention_wrong
-    k8s lacks the snapshots of 1 of the last 14 daily runs: 2026-11-20 06:00 UTC.
-    Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot.
-    More: etcd-backup explain retention_wrong
-
+    });
+    assert_eq!(BTreeSet::from_iter(audit.findings.iter().map(finding::FindingKey::of)).len(), 2);
+    assert_snapshot!(text("a,b,c", |account| add_orphans(account, 1_026)), @"
     WARNING  k8s  retention_wrong
     k8s has 1026 snapshots that are past their retention, and that DLM will never delete, for example of replaced nodes. They cost money, and count for the Region's quota.
     To see what can be deleted:
