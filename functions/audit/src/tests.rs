@@ -663,7 +663,7 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
 #[test]
 fn a_member_that_is_behind_does_not_count_for_the_repair_of_another() {
     // How much later than the others the snapshot of c was taken, and how much later its data is.
-    for (taken, data) in [(7, -240), (7, -7200), (-14, -7200)] {
+    for (taken, data) in [(7, -10), (7, -240), (-14, -240), (-14, -7200)] {
         let text = text("a,b,c", |account| {
             metadata(account, "b").fault = Some(Fault::BrokenObjects(1));
             snapshot_of(account, "snap-main-c-22-06-30").started += SignedDuration::from_secs(taken);
@@ -671,6 +671,51 @@ fn a_member_that_is_behind_does_not_count_for_the_repair_of_another() {
             metadata(account, "c").revision -= data.unsigned_abs() * 10;
         });
         assert!(text.contains("Too few sound members") && !text.contains("delete-tags"), "{taken} {data}: {text}");
+    }
+    // c is sound: its snapshot is only older, or the whole cluster is parked, or its time isn't from Leases.
+    let changes: [Damage; 3] = [
+        |account| {
+            snapshot_of(account, "snap-main-c-22-06-30").started = time("22T06:20");
+            metadata(account, "c").data_at = time("22T06:20");
+        },
+        park,
+        |account| {
+            metadata(account, "c").has_leases = false;
+            metadata(account, "c").data_at = time("10T00:00");
+        },
+    ];
+    for change in changes {
+        let text = text("a,b,c", |account| {
+            metadata(account, "b").fault = Some(Fault::BrokenObjects(1));
+            change(account);
+        });
+        assert!(text.contains("delete-tags"), "{text}");
+    }
+}
+
+/// All members have stopped in the evening.
+fn park(account: &mut Account) {
+    for member in ["a", "b", "c"] {
+        metadata(account, member).data_at = time("21T20:00");
+    }
+}
+
+#[test]
+fn a_parked_cluster_has_made_no_changes_since_it_has_stopped() {
+    // How much later than the others the snapshot of b was taken, and its revision.
+    for (taken, revision, expected) in [
+        (7, 800_000, "etcd_warning main/b"),
+        // Its node has stopped some seconds before the others.
+        (7, 899_000, ""),
+        // The cluster may run, but keep its new Leases in another etcd cluster.
+        (-600, 800_000, ""),
+    ] {
+        let found = found(|account| {
+            park(account);
+            snapshot_of(account, "snap-main-b-22-06-30").started += SignedDuration::from_secs(taken);
+            metadata(account, "b").revision = revision;
+        });
+        assert_eq!(found, expected, "{taken} {revision}");
     }
 }
 

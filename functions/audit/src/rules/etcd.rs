@@ -21,6 +21,8 @@ const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
 /// A sound member has each change of the others after this time. Without it, a write that is on its way would look
 /// lost. Test: `a_member_that_lacks_changes_is_named`.
 const REPLICATED_WITHIN: SignedDuration = SignedDuration::from_secs(5);
+/// A running member has a newer Lease after this time. Some Lease changes at least every 10 seconds.
+const RENEWED_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 /// No Kubernetes cluster makes more changes (an estimate). So a later snapshot of a busy etcd doesn't make an earlier
 /// one look behind. Test: `a_member_that_lacks_changes_is_named`.
 const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
@@ -42,32 +44,33 @@ impl Read<'_> {
         self.metadata.has_leases.then_some(lag)
     }
 
-    /// Whether its data was much older than that of another member.
-    fn is_cut_off(&self, newest: &[Self]) -> bool {
-        self.lag().zip(newest.iter().filter_map(Self::lag).min()).is_some_and(|(own, least)| own - least > LAG_MAX)
-    }
-
     /// Whether it lacks changes that were made while it ran. Without Leases, it may have run until its snapshot.
     ///
     /// A volume stands still while its node is away, so a rolling update would otherwise look like lost writes.
     /// Test: `test_a_rolling_update_across_the_run_is_no_finding`.
     fn has_lost_writes(&self, other: &Self) -> bool {
-        let ran_until = if self.metadata.has_leases { self.metadata.data_at } else { self.at };
-        self.lacks_changes_before(ran_until, other)
+        let between_data = other.metadata.state_at(other.at).duration_since(self.metadata.data_at);
+        self.is_behind(other) && (!self.metadata.has_leases || self.lacks_more_than(between_data, other))
     }
 
     /// Whether a quorum can rely on it. A member that was away at its snapshot may still be away.
     ///
     /// Test: `a_member_that_is_behind_does_not_count_for_the_repair_of_another`.
-    fn is_sound(&self, all: &[Self], newest: &[Self]) -> bool {
-        self.metadata.fault.is_none()
-            && !self.is_cut_off(newest)
-            && !all.iter().any(|other| self.lacks_changes_before(self.at, other))
+    fn is_sound(&self, all: &[Self]) -> bool {
+        let was_away = |other: &Self| {
+            self.metadata.has_leases && self.metadata.data_at + RENEWED_WITHIN < self.at.min(other.metadata.data_at)
+        };
+        self.metadata.fault.is_none() && !all.iter().any(|other| self.is_behind(other) || was_away(other))
     }
 
-    /// Whether another member is ahead by more changes than can have been made after `time`.
-    fn lacks_changes_before(&self, time: Timestamp, other: &Self) -> bool {
-        let seconds = (other.at.duration_since(time) + REPLICATED_WITHIN).as_secs();
+    /// Whether another member has more changes than can have been made since this snapshot.
+    fn is_behind(&self, other: &Self) -> bool {
+        self.lacks_more_than(other.at.duration_since(self.at), other)
+    }
+
+    /// Whether another member is ahead by more changes than can be made in this time.
+    fn lacks_more_than(&self, time: SignedDuration, other: &Self) -> bool {
+        let seconds = (time + REPLICATED_WITHIN).as_secs();
         let has_later_data = self.at >= other.at && self.metadata.data_at > other.metadata.data_at;
         let possible = if has_later_data { 0 } else { u64::try_from(seconds).unwrap_or(0) * REVISIONS_PER_SECOND_MAX };
         other.key != self.key
@@ -125,7 +128,7 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
 }
 
 fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Read]) -> Option<Finding> {
-    if !own.is_cut_off(newest) {
+    if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
         return None;
     }
     let (key, name, at, data_at) = (own.key, &cluster.name, utc(own.at), utc(own.metadata.data_at));
@@ -211,7 +214,7 @@ fn wrong_data(
             other.metadata.revision
         )
     };
-    let sound = newest.iter().filter(|read| read.is_sound(all, newest) && !cluster.health.is_removed(read.key));
+    let sound = newest.iter().filter(|read| read.is_sound(all) && !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
         let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
