@@ -137,7 +137,7 @@ class Cluster:
             volume_tags = self._aws.ec2.tags[volume_id]
             copied = {key: value for key, value in volume_tags.items() if not key.startswith("aws:")}
             snapshots[member] = self._aws.take_snapshot(volume_id, {**copied, "SnapshotCreator": "DLM", **tags}).id
-            self._aws.advance(seconds=7)
+            self._aws.advance(seconds=self._aws.seconds_between_snapshots)
         self._aws.advance(seconds=self._aws.snapshot_pending_seconds)
         return snapshots
 

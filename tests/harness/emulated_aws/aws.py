@@ -103,6 +103,10 @@ class EmulatedAws:
         # A function asks AWS every few seconds while it waits, so the waits are short. See `take_usual_time`.
         self.volume_creating_seconds = 5.0
         self.snapshot_pending_seconds = 8.0
+        # From one volume's snapshot to the next one's, in a run of DLM.
+        self.seconds_between_snapshots = 7.0
+        # By volume: how long after its start time EBS cuts a snapshot, which has the data of that later moment.
+        self.late_cut_seconds: dict[str, float] = {}
         # From StartSnapshot until the blocks can be listed.
         self.snapshot_unreadable_seconds = 12.0
         # How long EC2 refuses another snapshot of a volume.
@@ -325,9 +329,16 @@ class EmulatedAws:
         volume.last_snapshot_at = self.now
         snapshot.kms_key_id = volume.kms_key_id
         snapshot.image = getattr(volume, "image", None)
-        snapshot.live_until = self.now if volume.attachment else getattr(volume, "live_until", None)
-        for etcd in self.living_etcds.values():
-            etcd.fill(snapshot)
+
+        def cut() -> None:
+            snapshot.live_until = self.now if volume.attachment else getattr(volume, "live_until", None)
+            for etcd in self.living_etcds.values():
+                etcd.fill(snapshot)
+
+        if volume_id in self.late_cut_seconds:
+            self.clock.after(self.late_cut_seconds[volume_id], cut)
+        else:
+            cut()
         snapshot.status = "pending"
         self.clock.after(self.snapshot_pending_seconds, lambda: setattr(snapshot, "status", outcome))
         return snapshot

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 _INTERVALS_HOURS = (1, 2, 3, 4, 6, 8, 12, 24)
 _UNITS_HOURS = {"DAYS": 24, "WEEKS": 7 * 24, "MONTHS": 30 * 24, "YEARS": 365 * 24}
-_SECONDS_BETWEEN_VOLUMES = 7
 
 
 @dataclass
@@ -355,7 +354,7 @@ def _run(aws: "EmulatedAws", policy: Policy, schedules: list[dict[str, Any]]) ->
             aws.clock.after(_retention_hours(longest) * 3600, lambda: _expire(aws, policy, longest["Name"], snapshot))
 
     for index, volume_id in enumerate(volumes):
-        aws.clock.after(index * _SECONDS_BETWEEN_VOLUMES, lambda volume_id=volume_id: take_snapshot(volume_id))
+        aws.clock.after(index * aws.seconds_between_snapshots, lambda volume_id=volume_id: take_snapshot(volume_id))
     aws.clock.after(600, lambda: _delete_old_snapshots(aws, policy, longest, volumes))
 
 
