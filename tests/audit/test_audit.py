@@ -7,11 +7,13 @@ from datetime import timedelta
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.copies import Backups, Data
 from harness.emulated_aws.ec2 import tag_list
 from harness.images import put_on, replaced_image
 from harness.invariants import invoke_offered, run_commands
 from harness.lambda_runtime import ROOT, FunctionError
 from harness.restore_helpers import apply
+from harness.shell import run_bash, section
 
 
 @pytest.fixture
@@ -140,16 +142,37 @@ def test_the_printed_command_keeps_a_volume_that_would_be_deleted_with_its_contr
     assert kinds(aws.invoke("audit", {})) == []
 
 
-def test_the_printed_command_replaces_a_control_plane_node_that_is_cut_off(aws):
+def test_the_printed_commands_keep_the_node_of_a_member_that_has_caught_up(aws):
     cluster = aws.cluster()
-    node = cluster.attached()["main/c"]
+    nodes = cluster.attached()
     aws.advance(hours=4)
     aws.ec2.snapshots[cluster.back_up()["main/c"]].live_until = aws.now - timedelta(hours=3)
     check_clusters(aws)
-    control_plane_nodes = {*cluster.control_plane_nodes}
-    run_commands(aws, aws.invoke("audit", {})["text"])
-    aws.advance(minutes=5)
-    assert control_plane_nodes - {*cluster.control_plane_nodes} == {node}
+    audit = aws.invoke("audit", {})
+    assert "etcd_warning" in kinds(audit) and nodes["main/c"] in audit["text"]
+    assert "terminate-instances" not in audit["text"]
+    run_commands(aws, audit["text"], "etcd-backup (?:backup|audit) ")
+    assert "etcd_warning" not in kinds(aws.invoke("audit", {})) and cluster.attached() == nodes
+
+
+@pytest.mark.slow
+def test_the_alarm_corrupt_has_no_command_and_its_runbook_ends_it(aws, tmp_path):
+    backups = Backups(aws, tmp_path)
+    aws.invoke("converge", {})
+    backups.by_kops(Data(5_000, aws.now))
+    taken = {
+        member: backups.snapshot(member, Data(revision, aws.now, corrupt="c"))
+        for member, revision in {"a": 5_000, "b": 4_000, "c": 5_000}.items()
+    }
+    audit = json.loads(aws.command("audit", "-o", "json").stdout)
+    lacking, alarm = [finding for finding in audit["findings"] if finding["kind"] == "etcd_warning"]
+    assert "main/b of k8s.mycompany.tld has lost writes" in lacking["message"] and "CORRUPT" in alarm["message"]
+    assert audit["text"].count("so replace none") == 2 and "delete-tags" not in audit["text"]
+
+    [back_up] = re.findall("`(etcd-backup backup.*?)`", section("docs/runbooks/alerts.md", "etcd_warning"))
+    run_bash(aws, back_up)
+    aws.plan_and_restore({"cluster": backups.cluster.name, "backup": taken["a"]})
+    assert "etcd_warning" not in aws.command("audit").stdout
 
 
 @pytest.mark.parametrize("event", [{}, {"clusters": ["a.tld"]}, {"clusters": ["b.tld"]}], ids=str)

@@ -1,5 +1,6 @@
 """Rolling updates, nights and parked clusters with an etcd that lives, and the snapshots that updates leave behind."""
 
+import re
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -7,6 +8,7 @@ import pytest
 
 from harness.cases import cases
 from harness.invariants import invoke_offered, run_commands
+from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack
 
 # DLM takes the snapshot of main/a that the daily check reads. Those of b and c follow, 7 seconds apart.
@@ -36,22 +38,31 @@ class Night:
         self.aws.advance(seconds=(RUN + timedelta(minutes=20) - self.aws.now).total_seconds())
         return self.stack.run(minutes=30)
 
+    def snapshot_of(self, member):
+        """Its newest one."""
+        own = [one for one in self.aws.ec2.snapshots.values() if one.volume_id == self.cluster.volumes[member]]
+        return max(own, key=lambda snapshot: snapshot.start_time)
+
     def audit(self):
         return self.aws.command("audit").stdout
 
     def follow_the_step(self, text):
-        """Returns what its audit prints."""
-        assert "When that node has run for 10 minutes, take a backup, and audit again:" in " ".join(text.split())
+        """Pastes the commands of the findings. Returns what the last audit prints."""
+        assert "has run for 10 minutes, take a backup, and audit again." in " ".join(text.split())
         assert_harmless(text)
         self.aws.advance(minutes=11)
         self.cluster.back_up_by_kops(STORE)
-        invoke_offered(self.aws, text)
-        return self.audit()
+        printed = run_commands(self.aws, text, " *etcd-backup ")
+        return printed[[*re.finditer("^(OK|WARNING|CRITICAL): ", printed, re.MULTILINE)][-1].start() :]
 
 
 @pytest.fixture
 def night(aws):
     return Night(aws)
+
+
+def named_nodes(text):
+    return re.findall(r"\bi-\w+", text)
 
 
 def assert_harmless(text):
@@ -96,7 +107,41 @@ def test_a_cluster_that_starts_during_the_run_keeps_its_nodes(aws, night):
 
 
 @pytest.mark.slow
-def test_lost_writes_are_told(aws, night):
+@pytest.mark.parametrize(
+    ("stopped", "seconds_after_run", "named"),
+    [(["main/c"], 300, ["main/c"]), (MEMBERS, 10, ["main/a", "main/b"])],
+    ids=["one", "all"],
+)
+def test_instances_that_were_stopped_and_started_stay(aws, night, stopped, seconds_after_run, named):
+    """Their volumes have stayed attached, so nothing shows that they were away."""
+    ec2, before = aws.boto("ec2"), night.cluster.attached()
+    nodes = [before[member] for member in stopped]
+    aws.clock.at(EVENING, lambda: ec2.stop_instances(InstanceIds=nodes))
+    aws.clock.at(RUN + timedelta(seconds=seconds_after_run), lambda: ec2.start_instances(InstanceIds=nodes))
+    assert night.until_morning() == ["WARNING: etcd warning for k8s.mycompany.tld"]
+    alert = aws.messages[-1]["message"]
+    assert named_nodes(alert) == [before[member] for member in named]
+    assert night.follow_the_step(alert).startswith("OK")
+    assert night.stack.run(minutes=15) == [] and night.stack.text.startswith("OK")
+    assert night.cluster.attached() == before
+
+
+def test_an_earlier_snapshot_with_the_later_data_is_no_finding(aws, night):
+    aws.seconds_between_snapshots = 1
+    aws.late_cut_seconds[night.cluster.volumes["main/a"]] = 1.3
+    assert night.until_morning() == [] and night.stack.text.startswith("OK")
+    a, b = [night.snapshot_of(member) for member in ("main/a", "main/b")]
+    assert a.start_time < b.start_time and a.changes > b.changes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seconds_apart", "age_of_leases"), [(7, 0), (1, 1)])
+def test_lost_writes_are_told(aws, night, seconds_apart, age_of_leases):
+    def age_the_leases():
+        night.snapshot_of("main/b").live_until -= timedelta(seconds=age_of_leases)
+
+    aws.seconds_between_snapshots = seconds_apart
+    aws.clock.at(RUN + timedelta(minutes=1), age_the_leases)
     night.etcd.lost_writes["main/c"] = 2_000
     assert night.until_morning() == ["WARNING: etcd warning for k8s.mycompany.tld"]
     alert, others = aws.messages[-1]["message"], {*night.cluster.members} - {"main/c"}
@@ -107,19 +152,26 @@ def test_lost_writes_are_told(aws, night):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("can_join", [True, False])
-def test_a_member_that_is_cut_off_gets_one_new_node_for_each_backup_that_shows_it(aws, night, can_join):
-    node = night.cluster.attached()["main/c"]
-    aws.clock.at(EVENING, lambda: night.etcd.cut_off.add(node if can_join else "main/c"))
+def test_the_runbook_replaces_only_the_node_of_a_member_that_stays_cut_off(aws, night, can_join):
+    before = night.cluster.attached()
+    aws.clock.at(EVENING, lambda: night.etcd.cut_off.add(before["main/c"] if can_join else "main/c"))
     assert night.until_morning() == ["WARNING: etcd warning for k8s.mycompany.tld"]
-    assert f"--instance-ids {node}\n" in aws.messages[-1]["message"]
-    run_commands(aws, aws.messages[-1]["message"])
+
+    alerted_at = aws.now
+    text = night.follow_the_step(aws.messages[-1]["message"])
+    taken_at = night.snapshot_of("main/c").start_time
+    assert taken_at > alerted_at and f"its snapshot from {taken_at:%F %R}" in " ".join(text.split())
+    [terminate], [node] = blocks("docs/runbooks/alerts.md", "etcd_warning"), named_nodes(text)
+    run_bash(aws, terminate.replace("i-0123456789abcdef0", node))
     aws.advance(minutes=1)
 
-    text = night.follow_the_step(night.audit())
+    text, after = night.follow_the_step(text), night.cluster.attached()
+    assert [member for member in MEMBERS if after[member] != before[member]] == ["main/c"]
+    assert_harmless(text)
     if can_join:
         assert text.startswith("OK")
     else:
-        assert text.startswith("WARNING") and f"--instance-ids {night.cluster.attached()['main/c']}\n" in text
+        assert text.startswith("WARNING") and named_nodes(text) == [after["main/c"]]
 
 
 def leave_snapshots(aws, cluster, number):

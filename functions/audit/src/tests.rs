@@ -612,7 +612,6 @@ fn problems_of_the_running_etcd() {
 fn a_member_that_lacks_changes_is_named() {
     // How much later than the others the snapshot of b was taken, how much later its data is, and its revision.
     for (taken, data, revision, expected) in [
-        (2, 2, 899_996, "etcd_warning main/b"),
         (7, 6, 899_996, "etcd_warning main/b"),
         // It is cut off, but one of its Leases has a time in the future.
         (-14, 0, 102, "etcd_warning main/b"),
@@ -620,6 +619,9 @@ fn a_member_that_lacks_changes_is_named() {
         (2, 0, 899_996, ""),
         (-14, -14, 899_000, ""),
         (7, 7, 900_100, ""),
+        // EBS may have cut the others' snapshots after their start time, and after that of b.
+        (1, 1, 899_999, ""),
+        (2, 2, 899_996, ""),
         // Its node was away, for example in a rolling update.
         (7, 0, 899_996, ""),
         (7, -240, 895_000, ""),
@@ -632,6 +634,12 @@ fn a_member_that_lacks_changes_is_named() {
         });
         assert_eq!(found, expected, "{taken} {data} {revision}");
     }
+    // The Leases of a are from before its snapshot, so their time wasn't clipped.
+    assert_snapshot!(found(|account| {
+        snapshot_of(account, "snap-main-b-22-06-30").started += SignedDuration::from_secs(1);
+        metadata(account, "a").data_at -= SignedDuration::from_secs(1);
+        metadata(account, "b").revision = 899_999;
+    }), @"etcd_warning main/b");
     // Without Leases, the time of its data says nothing, and no other rule finds a member that is cut off.
     assert_snapshot!(found(|account| {
         let metadata = metadata(account, "b");
@@ -649,7 +657,7 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
     let faulty = |members: &str| {
         text("a,b,c", |account| {
             for member in members.split(',') {
-                metadata(account, member).fault = Some(Fault::Corrupt);
+                metadata(account, member).fault = Some(Fault::BrokenObjects(1));
             }
         })
     };
@@ -658,6 +666,42 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
     assert!(one.contains("delete-tags --region eu-west-2 --resources vol-main-b"), "{one}");
     let two = faulty("b,c");
     assert!(two.contains("The same applies to main/c.") && !two.contains("delete-tags"), "{two}");
+}
+
+#[test]
+fn no_member_is_replaced_while_one_has_the_alarm_corrupt() {
+    let step = "The alarm CORRUPT may blame the wrong member, so replace none.";
+    for (members, with_alarm) in [("a", "a"), ("a,b,c", "b"), ("a,b,c", "b,c"), ("a,b,c,d,e", "b,e")] {
+        for fault in [Fault::Corrupt, Fault::MaybeCorrupt] {
+            let text = text(members, |account| {
+                with_alarm.split(',').for_each(|member| metadata(account, member).fault = Some(fault));
+            });
+            assert!(text.contains(step) && !text.contains("--region"), "{text}");
+        }
+    }
+    // Three sound members would be enough to repair the other two.
+    assert_snapshot!(text("a,b,c,d,e", |account| {
+        metadata(account, "a").revision = 102;
+        metadata(account, "c").fault = Some(Fault::Corrupt);
+    }), @"
+    WARNING  k8s  etcd_warning
+    main/a of k8s has lost writes, or is cut off: its snapshot from 2026-11-22 06:30 UTC has the revision 102, but that of main/b from 2026-11-22 06:30 UTC has 900000.
+    The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.
+    More: etcd-backup explain etcd_warning
+
+    WARNING  k8s  etcd_warning
+    main/c of k8s has a faulty copy of the data in its snapshot from 2026-11-22 06:30 UTC: etcd has raised the alarm CORRUPT for this member.
+    The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.
+    More: etcd-backup explain etcd_warning
+    ");
+    // An alarm that only an older snapshot has is over.
+    let text = text("a,b,c", |account| {
+        let older = BackupMetadata { fault: Some(Fault::Corrupt), ..metadata(account, "c").clone() };
+        let id = BackupId::Snapshot("snap-main-c-22-06-00".into());
+        records(account).verifications.insert(id, Verification::Good(older));
+        metadata(account, "b").fault = Some(Fault::BrokenObjects(1));
+    });
+    assert!(text.contains("delete-tags"), "{text}");
 }
 
 #[test]
@@ -720,20 +764,20 @@ fn a_parked_cluster_has_made_no_changes_since_it_has_stopped() {
 }
 
 #[test]
-fn only_a_node_that_is_older_than_the_evidence_is_replaced() {
+fn a_member_with_old_data_gets_a_new_backup_however_old_its_node_is() {
     let attached_at = |at: &str| {
         text("a,b,c", |account| {
             metadata(account, "b").data_at = time("21T20:00");
             volume_of(account, "vol-main-b").attachment.as_mut().unwrap().since = time(at);
         })
     };
-    assert!(attached_at("22T06:20").contains("terminate-instances"));
-    assert_eq!(attached_at("22T06:21"), attached_at("22T07:10"));
-    assert_snapshot!(attached_at("22T06:21"), @"
+    assert_eq!(attached_at("10T00:00"), attached_at("22T07:10"));
+    assert_snapshot!(attached_at("10T00:00"), @"
     WARNING  k8s  etcd_warning
     main/b of k8s was switched off, or is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-21 20:00 UTC.
-    Its node has only started since, so it may have caught up. When that node has run for 10 minutes, take a backup, and audit again:
+    It may have caught up since. When its node i-b has run for 10 minutes, take a backup, and audit again. If the finding then stays, follow the runbook.
     etcd-backup backup k8s --region eu-west-2
+    etcd-backup audit k8s --region eu-west-2
     More: etcd-backup explain etcd_warning
     ");
     assert_snapshot!(text("a,b,c", |account| {
@@ -1550,9 +1594,10 @@ fn advice_on_backups() {
     ");
     assert_snapshot!(text("a,b,c", |account| metadata(account, "b").data_at = time("20T06:00")), @"
     WARNING  k8s  etcd_warning
-    main/b of k8s is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-20 06:00 UTC.
-    Replace its control-plane node. This deletes no volume:
-    aws ec2 terminate-instances --region eu-west-2 --instance-ids i-b
+    main/b of k8s was switched off, or is cut off from the other members: its snapshot from 2026-11-22 06:30 UTC has data from 2026-11-20 06:00 UTC.
+    It may have caught up since. When its node i-b has run for 10 minutes, take a backup, and audit again. If the finding then stays, follow the runbook.
+    etcd-backup backup k8s --region eu-west-2
+    etcd-backup audit k8s --region eu-west-2
     More: etcd-backup explain etcd_warning
     ");
     // One tag is missing on six snapshots.

@@ -32,6 +32,8 @@ use crate::state_store::{BackupStore, KopsBackup};
 
 /// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
+/// A running member has a newer Lease after this time. Some Lease changes at least every 10 seconds.
+pub const RENEWED_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 
 /// Why an intact database counts as [`Verification::Damaged`] if it lacks `kube-system`.
 ///
@@ -213,8 +215,7 @@ impl BackupMetadata {
 
     /// The time whose state a backup has. That is when it was taken, unless its member was cut off or etcd was down.
     pub fn state_at(&self, taken_at: Timestamp) -> Timestamp {
-        // Some Lease changes at least every 10 seconds.
-        let is_stale = self.has_leases && self.data_at + SignedDuration::from_secs(30) < taken_at;
+        let is_stale = self.has_leases && self.data_at + RENEWED_WITHIN < taken_at;
         if is_stale { self.data_at } else { taken_at }
     }
 

@@ -1,7 +1,7 @@
 //! What the newest backups show of the running etcd.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::{BackupError, BackupMetadata, Verification};
+use etcd_backup_core::backup::{BackupError, BackupMetadata, Fault, RENEWED_WITHIN, Verification};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::format::{sanitize, utc};
 use etcd_backup_core::ids::{MAIN, MemberKey};
@@ -21,8 +21,6 @@ const LAG_MAX: SignedDuration = SignedDuration::from_hours(1);
 /// A sound member has each change of the others after this time. Without it, a write that is on its way would look
 /// lost. Test: `a_member_that_lacks_changes_is_named`.
 const REPLICATED_WITHIN: SignedDuration = SignedDuration::from_secs(5);
-/// A running member has a newer Lease after this time. Some Lease changes at least every 10 seconds.
-const RENEWED_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 /// No Kubernetes cluster makes more changes (an estimate). So a later snapshot of a busy etcd doesn't make an earlier
 /// one look behind. Test: `a_member_that_lacks_changes_is_named`.
 const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
@@ -42,6 +40,10 @@ impl Read<'_> {
     fn lag(&self) -> Option<SignedDuration> {
         let lag = self.at.duration_since(self.metadata.data_at);
         self.metadata.has_leases.then_some(lag)
+    }
+
+    fn has_corrupt_alarm(&self) -> bool {
+        matches!(self.metadata.fault, Some(Fault::Corrupt | Fault::MaybeCorrupt))
     }
 
     /// Whether it lacks changes that were made while it ran. Without Leases, it may have run until its snapshot.
@@ -68,10 +70,14 @@ impl Read<'_> {
         self.lacks_more_than(other.at.duration_since(self.at), other)
     }
 
-    /// Whether another member is ahead by more changes than can be made in this time.
+    /// Whether another member is ahead by more changes than can be made in this time, or by any if its data is older.
+    ///
+    /// EBS cuts a snapshot a moment after its start time, but `data_at` is clipped to that time. So only an earlier
+    /// `data_at` shows that the data is older. Test: `test_an_earlier_snapshot_with_the_later_data_is_no_finding`.
     fn lacks_more_than(&self, time: SignedDuration, other: &Self) -> bool {
         let seconds = (time + REPLICATED_WITHIN).as_secs();
-        let has_later_data = self.at >= other.at && self.metadata.data_at > other.metadata.data_at;
+        let may_be_clipped = other.metadata.data_at >= other.at;
+        let has_later_data = self.at >= other.at && self.metadata.data_at > other.metadata.data_at && !may_be_clipped;
         let possible = if has_later_data { 0 } else { u64::try_from(seconds).unwrap_or(0) * REVISIONS_PER_SECOND_MAX };
         other.key != self.key
             && other.metadata.is_same_etcd(self.metadata)
@@ -133,32 +139,24 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Re
     }
     let (key, name, at, data_at) = (own.key, &cluster.name, utc(own.at), utc(own.metadata.data_at));
     let evidence = format!("its snapshot from {at} has data from {data_at}");
-    let certain = advice!("{key} of {name} is cut off from the other members: {evidence}.");
-    let uncertain = advice!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
     if cluster.health.is_removed(key) {
-        let message = certain.and("kops's spec no longer has this member.");
+        let message = advice!("{key} of {name} is cut off from the other members: {evidence}.")
+            .and("kops's spec no longer has this member.");
         let latest = newest.iter().max_by_key(|read| read.metadata.data_at)?;
         let next_step = after_removal(context, cluster, key, latest).topic("change-members");
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step));
     }
-    let (message, next_step) = match &cluster.etcd.volumes[key][0].attachment {
-        None => (uncertain, "Find out why no control-plane node has attached its volume.".into()),
-        // The snapshot says nothing about this node, and the cluster may have several such healthy nodes.
-        // Test: `test_a_cluster_that_starts_during_the_run_keeps_its_nodes`.
-        Some(attachment) if own.at < attachment.since + BOOTED_WITHIN => (
-            uncertain,
-            advice!(
-                "Its node has only started since, so it may have caught up. When that node has run for {} minutes, \
-                 take a backup, and audit again:",
-                BOOTED_WITHIN.as_mins()
-            )
-            .command(context.shell.etcd_backup("backup", name)),
-        ),
-        Some(attachment) => (
-            certain,
-            advice!("Replace its control-plane node. This deletes no volume:")
-                .command(context.shell.terminate([&attachment.instance])),
-        ),
+    let message = format!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
+    let next_step = match &cluster.etcd.volumes[key][0].attachment {
+        None => "Find out why no control-plane node has attached its volume.".into(),
+        // A snapshot only shows how the member was. Test: `test_instances_that_were_stopped_and_started_stay`.
+        Some(attachment) => advice!(
+            "It may have caught up since. When its node {} has run for {} minutes, take a backup, and audit again. If \
+             the finding then stays, follow the runbook.",
+            attachment.instance,
+            BOOTED_WITHIN.as_mins()
+        )
+        .commands([context.shell.etcd_backup("backup", name), context.shell.audit(Some(name))]),
     };
     Some(Finding::warning(Kind::EtcdWarning, message, next_step))
 }
@@ -214,6 +212,13 @@ fn wrong_data(
             other.metadata.revision
         )
     };
+    if newest.iter().any(Read::has_corrupt_alarm) {
+        let next_step = "The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, \
+            as the runbook says.";
+        // Findings with the same cause only show the first message, which may not be the one about the alarm.
+        let cause = if own.has_corrupt_alarm() { "alarm" } else { "data" };
+        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(cause));
+    }
     let sound = newest.iter().filter(|read| read.is_sound(all) && !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
