@@ -4,8 +4,10 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list};
-use etcd_backup_core::ids::{BackupId, MAIN};
-use etcd_backup_core::restore::{Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Restore, Stage, SurvivingData};
+use etcd_backup_core::ids::{BackupId, MAIN, MemberKey};
+use etcd_backup_core::restore::{
+    Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Replacement, Restore, Stage, SurvivingData,
+};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
@@ -28,9 +30,21 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         return vec![after_deletion(deletion, plan, shell)];
     }
     let mut steps = Vec::new();
+    let lacking = without_working_volume(plan, state);
+    if !lacking.is_empty() && plan.event.wants_newest() {
+        // "May" keeps this true in a rolling update. Without "unless", the plan and a runbook could point at each other.
+        steps.push(
+            advice!(
+                "{} may lack a working volume. That alone needs no restore while kubectl works. Unless the audit or a \
+                 runbook has sent you here, audit first:",
+                list(&lacking)
+            )
+            .command(shell.audit(Some(plan.cluster()))),
+        );
+    }
     if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
         let why = match state {
-            ClusterState::InUse { .. } => "The etcd volumes still exist. To lose less",
+            ClusterState::InUse { .. } if lacking.is_empty() => "The etcd volumes still exist. To lose less",
             _ => "The volumes that are left may have newer data. To keep it",
         };
         steps.push(
@@ -43,10 +57,32 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
             "Newer backups may exist. To lose less, first solve the warning's cause, and then plan again.".into(),
         );
     }
+    let is_rollback = plan.event.named_restore().is_some();
+    if matches!(state, ClusterState::InUse { .. }) && !plan.event.wants_newest() && !is_rollback {
+        // The restore brings back the reclaim policy `Delete`, so a repeated deletion would take a saved disk, too.
+        steps.push(
+            "If Argo CD or Flux has made the mistake, pause it, revert that commit in Git, and restore to a time before \
+             that commit. The restore may end the pause, and resume a sync that had begun."
+                .into(),
+        );
+    }
     steps.push("Pause kops and Terraform until the restore has ended.".into());
     let apply = Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell);
     steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", apply, shell));
     steps
+}
+
+/// The members of `main` that have none of the volumes in use. Without a quorum, there are none.
+fn without_working_volume<'a>(plan: &'a Plan, state: &ClusterState) -> Vec<&'a MemberKey> {
+    let ClusterState::InUse { volumes, .. } = state else {
+        return Vec::new();
+    };
+    let lacks_volume = |member: &Replacement| {
+        // The plan also has the members that kops has removed, to take the tags off their left-over volumes.
+        let is_left_over = member.new.is_none() && !member.old.is_empty();
+        !is_left_over && !member.old.iter().any(|id| volumes.contains(id))
+    };
+    plan.members_of(&MAIN.into()).filter(|(_, member)| lacks_volume(member)).map(|(key, _)| key).collect()
 }
 
 /// The steps for the latest restore of a record.
