@@ -29,7 +29,7 @@ pub enum LeftOutReason {
     /// The same for a custom resource.
     #[error("stored in {0}, which its definition no longer serves")]
     VersionNotServed(String),
-    /// It is a custom resource that a controller or a pod owns, or the claim of an ephemeral volume.
+    /// It is a custom resource that a controller or a pod owns, a NodeClaim, or the claim of an ephemeral volume.
     #[error("its owner creates it again")]
     Owned,
     /// It is a Job, a Pod, or a custom resource like them.
@@ -173,7 +173,7 @@ pub(super) fn reasons_to_leave_out(
     let is_custom = key.group.is_some();
     let deletes_disk = object["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
     let is_owned = if is_custom {
-        has_controller(object) || is_owned_by_pods(&object["metadata"])
+        has_controller(object) || is_owned_by_pods(&object["metadata"]) || is_node_claim(key)
     } else {
         is_ephemeral_claim(key, object)
     };
@@ -201,6 +201,11 @@ pub(super) fn is_terminating(metadata: &Value) -> bool {
 
 fn has_controller(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
+}
+
+/// Karpenter launches an instance for each NodeClaim that is created, and doesn't mark its owner as a controller.
+fn is_node_claim(key: &Key) -> bool {
+    (key.group, key.plural) == (Some("karpenter.sh"), "nodeclaims")
 }
 
 /// Whether this is the claim `POD-VOLUME` of a generic ephemeral volume. A new pod refuses one that it doesn't own.

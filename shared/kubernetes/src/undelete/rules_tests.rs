@@ -33,6 +33,7 @@ fn object(kind: &str, metadata: Value, status: Value) -> Value {
 fn objects_are_left_out_unless_they_are_named() {
     let pod = |phase| ("pods/shop/a", object("Pod", json!({"labels": {"app": "web"}}), json!({"phase": phase})));
     let owned = |key, kind| (key, object(kind, json!({"ownerReferences": [{"controller": true}]}), Value::Null));
+    let of_pool = |key, kind| (key, object(kind, json!({"ownerReferences": [{"kind": "NodePool"}]}), Value::Null));
     let role = |manager| {
         let labels = json!({"kubernetes.io/bootstrapping": "rbac-defaults"});
         let metadata = json!({"labels": labels, "managedFields": [{"manager": manager}]});
@@ -55,6 +56,10 @@ fn objects_are_left_out_unless_they_are_named() {
         (owned("leases/shop/a", "Lease"), "lease/a", "printed"),
         (owned("example.com/widgets/shop/a", "Widget"), "widgets", "its owner creates it again"),
         (owned("example.com/widgets/shop/a", "Widget"), "widget/a", "printed its owner creates it again"),
+        (of_pool("karpenter.sh/nodeclaims/a", "NodeClaim"), "nodeclaims", "its owner creates it again"),
+        (of_pool("karpenter.sh/nodeclaims/a", "NodeClaim"), "nodeclaim/a", "printed its owner creates it again"),
+        (of_pool("example.com/nodeclaims/a", "NodeClaim"), "nodeclaims", "printed"),
+        (("karpenter.sh/nodepools/a", object("NodePool", json!({}), Value::Null)), "nodepools", "printed"),
         (token, "secret/a", "not asked for; add --secrets"),
     ] {
         assert_eq!(outcome(std::slice::from_ref(&object), words), expected, "{words}: {object:?}");
