@@ -33,14 +33,16 @@ def steps_of(aws, *options):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "lost", "has_blank"), cases([(3, "c", False)], [(3, "c", True), (5, "bd", False)]), ids=str
+    ("nodes", "lost", "then"), cases([(3, "c", "")], [(3, "c", "blank volume"), (3, "c", "no group"), (5, "bd", "")])
 )
-def test_a_lost_member_is_named_first(aws, nodes, lost, has_blank):
+def test_a_lost_member_is_named_first(aws, nodes, lost, then):
     cluster, members = running(aws, nodes), [f"main/{member}" for member in lost]
     cluster.lose_volumes(*members)
-    if has_blank:
+    if then == "blank volume":
         cluster.update_by_kops()
         aws.advance(minutes=1)
+    if then == "no group":
+        cluster.delete_groups(lost)
     answer = aws.invoke("restore", {"cluster": NAME})
     assert answer["stage"] == "planned" and f"1. {', '.join(members)} {AUDIT_FIRST}" in answer["text"]
     for first, second, *_ in (answer["next_steps"], steps_of(aws)):
