@@ -70,10 +70,11 @@ impl Read<'_> {
         self.lacks_more_than(other.at.duration_since(self.at), other)
     }
 
-    /// Whether another member is ahead by more changes than can be made in this time, or by any if its data is older.
+    /// Whether another member is ahead by more changes than can be made in this time.
     ///
-    /// EBS cuts a snapshot a moment after its start time, but `data_at` is clipped to that time. So only an earlier
-    /// `data_at` shows that the data is older. Test: `test_an_earlier_snapshot_with_the_later_data_is_no_finding`.
+    /// With the later snapshot and the later data, this member must lack no change at all. But the other's data may be
+    /// later than it seems: EBS cuts a snapshot a moment after its start time, and `data_at` is clipped to that time.
+    /// Test: `test_an_earlier_snapshot_with_the_later_data_is_no_finding`.
     fn lacks_more_than(&self, time: SignedDuration, other: &Self) -> bool {
         let seconds = (time + REPLICATED_WITHIN).as_secs();
         let may_be_clipped = other.metadata.data_at >= other.at;

@@ -1,10 +1,12 @@
 //! What people should do before, during and after a restore.
 
+use std::collections::BTreeSet;
+
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list};
-use etcd_backup_core::ids::{BackupId, MAIN, MemberKey};
+use etcd_backup_core::ids::{BackupId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::restore::{
     Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Replacement, Restore, Stage, SurvivingData,
 };
@@ -30,9 +32,12 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         return vec![after_deletion(deletion, plan, shell)];
     }
     let mut steps = Vec::new();
-    let lacking = without_working_volume(plan, state);
+    let lacking = match state {
+        ClusterState::InUse { volumes, .. } => members_without(volumes, plan),
+        _ => Vec::new(),
+    };
     if !lacking.is_empty() && plan.event.wants_newest() {
-        // "May" keeps this true in a rolling update. Without "unless", the plan and a runbook could point at each other.
+        // A plain "don't restore" would be false in a rolling update, and for a runbook's last resort.
         steps.push(
             advice!(
                 "{} may lack a working volume. That alone needs no restore while kubectl works. Unless the audit or a \
@@ -59,7 +64,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     }
     let is_rollback = plan.event.named_restore().is_some();
     if matches!(state, ClusterState::InUse { .. }) && !plan.event.wants_newest() && !is_rollback {
-        // The restore brings back the reclaim policy `Delete`, so a repeated deletion would take a saved disk, too.
+        // Their next sync would repeat a deletion. The restore also undoes the `Retain` that has saved a pod's disk.
         steps.push(
             "If Argo CD or Flux has made the mistake, pause it, revert that commit in Git, and restore to a time before \
              that commit. The restore may end the pause, and resume a sync that had begun."
@@ -72,13 +77,10 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     steps
 }
 
-/// The members of `main` that have none of the volumes in use. Without a quorum, there are none.
-fn without_working_volume<'a>(plan: &'a Plan, state: &ClusterState) -> Vec<&'a MemberKey> {
-    let ClusterState::InUse { volumes, .. } = state else {
-        return Vec::new();
-    };
+/// The members of `main` that have none of these volumes.
+fn members_without<'a>(volumes: &BTreeSet<VolumeId>, plan: &'a Plan) -> Vec<&'a MemberKey> {
     let lacks_volume = |member: &Replacement| {
-        // The plan also has the members that kops has removed, to take the tags off their left-over volumes.
+        // A member that kops has removed gets no new volume. It is only in the plan because it has left an old one.
         let is_left_over = member.new.is_none() && !member.old.is_empty();
         !is_left_over && !member.old.iter().any(|id| volumes.contains(id))
     };
