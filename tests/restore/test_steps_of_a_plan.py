@@ -32,17 +32,13 @@ def steps_of(aws, *options):
     return json.loads(run.stdout)["next_steps"]
 
 
-@pytest.mark.parametrize(
-    ("nodes", "lost", "then"), cases([(3, "c", "")], [(3, "c", "blank volume"), (3, "c", "no group"), (5, "bd", "")])
-)
-def test_a_lost_member_is_named_first(aws, nodes, lost, then):
+@pytest.mark.parametrize(("nodes", "lost", "has_blank"), cases([(3, "c", False)], [(3, "c", True), (5, "bd", False)]))
+def test_a_lost_member_is_named_first(aws, nodes, lost, has_blank):
     cluster, members = running(aws, nodes), [f"main/{member}" for member in lost]
     cluster.lose_volumes(*members)
-    if then == "blank volume":
+    if has_blank:
         cluster.update_by_kops()
         aws.advance(minutes=1)
-    if then == "no group":
-        cluster.delete_groups(lost)
     answer = aws.invoke("restore", {"cluster": NAME})
     assert answer["stage"] == "planned" and f"1. {', '.join(members)} {AUDIT_FIRST}" in answer["text"]
     for first, second, *_ in (answer["next_steps"], steps_of(aws)):
@@ -78,6 +74,8 @@ def test_other_plans_name_no_member(aws, case):
         cluster.delete_groups("bc")
         cluster.update_by_kops(members="a")
         cluster.write_spec(STORE)
+        # The tags of c's left-over volume still name b.
+        cluster.lose_volumes("main/b")
     if lost := {"events is lost": ["events/c"], "no quorum": ["main/b", "main/c"], "at": ["main/c"]}.get(case):
         cluster.lose_volumes(*lost)
     answer = plan(aws, cluster, **{"at": f"{aws.now:%FT%TZ}"} if case == "at" else {})

@@ -7,9 +7,7 @@ use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list};
 use etcd_backup_core::ids::{BackupId, MAIN, MemberKey, VolumeId};
-use etcd_backup_core::restore::{
-    Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Replacement, Restore, Stage, SurvivingData,
-};
+use etcd_backup_core::restore::{Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Restore, Stage, SurvivingData};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
@@ -79,12 +77,9 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
 
 /// The members of `main` that have none of these volumes.
 fn members_without<'a>(volumes: &BTreeSet<VolumeId>, plan: &'a Plan) -> Vec<&'a MemberKey> {
-    let lacks_volume = |member: &Replacement| {
-        // A member that kops has removed gets no new volume. It is only in the plan because it has left an old one.
-        let is_left_over = member.new.is_none() && !member.old.is_empty();
-        !is_left_over && !member.old.iter().any(|id| volumes.contains(id))
-    };
-    plan.members_of(&MAIN.into()).filter(|(_, member)| lacks_volume(member)).map(|(key, _)| key).collect()
+    // The plan may also have members that kops has removed. They get no new volume.
+    let current = plan.members.iter().filter(|(key, member)| key.is_main() && member.new.is_some());
+    current.filter(|(_, member)| !member.old.iter().any(|id| volumes.contains(id))).map(|(key, _)| key).collect()
 }
 
 /// The steps for the latest restore of a record.
