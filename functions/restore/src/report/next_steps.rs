@@ -64,8 +64,9 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     if matches!(state, ClusterState::InUse { .. }) && !plan.event.wants_newest() && !is_rollback {
         // Their next sync would repeat a deletion. The restore also undoes the `Retain` that has saved a pod's disk.
         steps.push(
-            "If Argo CD or Flux has made the mistake, pause it, revert that commit in Git, and restore to a time before \
-             that commit. The restore may end the pause, and resume a sync that had begun."
+            "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just \
+             before the wrong commit reached the deployed branch. The restore may end the pause, and resume a sync \
+             that had begun."
                 .into(),
         );
     }
