@@ -130,10 +130,18 @@ impl Report<'_> {
         if restore.is_running() && (self.has_schedule || resume.is_none()) {
             self.add_progress(&mut status, record, restore);
         }
+        let mut resume_event = None;
         if record.latest().map(Restore::id) == Some(restore.id()) && !restore.is_drill {
-            status.next_steps = next_steps::of_restore(restore, state, self);
+            (status.next_steps, resume_event) = next_steps::of_restore(restore, state, self);
         }
-        with_text(status)
+        let mut status = with_text(status);
+        if let Some(event) = resume_event.filter(|_| self.has_schedule) {
+            status.text += &format!(
+                "\n\nTo resume it without the command, invoke the function with this event:\n{}",
+                json!(event)
+            );
+        }
+        status
     }
 
     /// The fields that plans and restores have in common.

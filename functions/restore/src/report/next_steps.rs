@@ -83,11 +83,11 @@ fn members_without<'a>(volumes: &BTreeSet<VolumeId>, plan: &'a Plan) -> Vec<&'a 
     current.filter(|(_, member)| !member.old.iter().any(|id| volumes.contains(id))).map(|(key, _)| key).collect()
 }
 
-/// The steps for the latest restore of a record.
-pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Report) -> Vec<Advice> {
+/// The steps for the latest restore of a record. If they say to resume it after a problem, also the event for that.
+pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Report) -> (Vec<Advice>, Option<Event>) {
     let Report { shell, now, .. } = report;
     if let Some(ClusterState::Deleted(deletion)) = state {
-        return vec![after_deletion(deletion, &restore.plan, shell)];
+        return (vec![after_deletion(deletion, &restore.plan, shell)], None);
     }
     let keeps_options = restore.stage == Stage::Cancelled && now < restore.started_at + OFFERED_AGAIN_WITHIN;
     let new_plan = if keeps_options { restore.plan.event.command(shell) } else { shell.plan(restore.plan.cluster()) };
@@ -103,7 +103,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Repor
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,
         _ => false,
     };
-    match restore.stage {
+    let steps = match restore.stage {
         // The later restore has its record elsewhere. The cluster is down for a while even if all goes well.
         Stage::Replaced if now < restore.stage_began_at + IDLE_MAX && state != Some(&ClusterState::Lost) => vec![
             advice!(
@@ -130,20 +130,23 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Repor
             steps.extend(after_restore(restore, shell));
             steps
         }
-        _ => during_restore(restore, state, shell),
-    }
+        _ => return during_restore(restore, state, shell),
+    };
+    (steps, None)
 }
 
 fn after_deletion(deletion: &Deletion, plan: &Plan, shell: &Shell) -> Advice {
     deletion.next_step(plan.cluster(), shell).topic("deleted-cluster")
 }
 
-fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<Advice> {
+fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> (Vec<Advice>, Option<Event>) {
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
     let mut steps = vec![advice!("Until it is done, {NO_KOPS}.")];
+    let mut resume_event = None;
     if restore.problem.is_some() {
         let resume = shell.resume(restore.plan.cluster(), restore.id());
         steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", resume, shell));
+        resume_event = Some(Event::with_id(Action::Restore, restore.plan.cluster(), restore.id()));
     }
     let may_have_newer_data = match restore.stage {
         Stage::CreatingVolumes => matches!(state, Some(ClusterState::InUse { .. })),
@@ -164,7 +167,7 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     if !restore.has_touched_cluster {
         steps.push(advice!("To end it without changing the cluster:").command(command("cancel")));
     }
-    steps
+    (steps, resume_event)
 }
 
 fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
