@@ -378,7 +378,7 @@ def test_a_backup_taken_by_hand_is_the_next_to_be_restored(aws):
     cluster.back_up()
     aws.advance(hours=1)
     first = plan(aws, cluster)
-    taken = invoke_offered(aws, first["text"].partition("To lose less")[2])
+    taken = invoke_offered(aws, first["text"].partition("first take a backup")[2])
     assert len(re.findall(r"snap-\w+", taken["text"])) == 6
     aws.advance(minutes=1)
     assert invoke_offered(aws, taken["text"])["backup"]["id"] in taken["text"]

@@ -186,7 +186,7 @@ def test_the_plan_says_that_the_quorum_is_lost(aws, are_blank):
         aws.advance(minutes=5)
     answer = aws.invoke("restore", {"cluster": NAME})
     assert (answer["stage"], answer["cluster_state"]) == ("planned", "no_quorum")
-    assert "has lost its quorum" in answer["text"] and "volumes still exist" not in answer["text"]
+    assert "has lost its quorum" in answer["text"] and "still exist" not in answer["text"]
 
 
 def test_blank_volumes_after_a_restore_need_another_one(aws, cluster):

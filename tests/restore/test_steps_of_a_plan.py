@@ -11,12 +11,22 @@ from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack
 
 NAME = "k8s.mycompany.tld"
-AUDIT_FIRST = (
-    "may lack a working volume. That alone needs no restore while kubectl works. Unless the audit or a runbook has "
-    f"sent you here, audit first:\netcd-backup audit {NAME} --region eu-west-2"
+STILL_EXIST = "The volumes of main still exist, so a restore may not help."
+MAY_LACK = "may lack a working volume. That alone needs no restore while kubectl works."
+AUDIT_FIRST = f"""Unless the audit or a runbook has sent you here, audit first:
+etcd-backup audit {NAME} --region eu-west-2
+It can say OK while etcd is down or empty, so also read the runbook.
+More: etcd-backup explain lost-cluster"""
+UNDO = """If only some namespaces or objects were added, changed or deleted, undo that instead.
+More: etcd-backup explain undo-a-deletion"""
+BACK_UP = (
+    "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you have just "
+    f"done so:\netcd-backup backup {NAME} --region eu-west-2"
 )
-STILL_EXIST = "volumes still exist"
-GITOPS = "If Argo CD or Flux has made the mistake"
+GITOPS = (
+    "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just before the "
+    "wrong commit reached the deployed branch."
+)
 
 
 def running(aws, nodes=3):
@@ -32,6 +42,52 @@ def steps_of(aws, *options):
     return json.loads(run.stdout)["next_steps"]
 
 
+def assert_steps_begin_with(aws, *steps):
+    """The README's event and the command have these steps before the two that each plan ends with."""
+    answer = aws.invoke("restore", {"cluster": NAME})
+    assert answer["stage"] == "planned" and not changes(aws)
+    assert "".join(f"\n{number}. {step}" for number, step in enumerate(steps, 1)) in answer["text"]
+    for *first, pause, apply in (answer["next_steps"], steps_of(aws)):
+        assert first == [*steps] and pause.startswith("Pause kops") and apply.startswith("Apply this plan")
+
+
+@pytest.mark.parametrize("nodes", cases([1], [3]))
+def test_for_a_cluster_in_use_other_remedies_come_before_the_backup(aws, nodes):
+    running(aws, nodes)
+    assert_steps_begin_with(aws, f"{STILL_EXIST} {AUDIT_FIRST}", UNDO, BACK_UP)
+
+
+@pytest.mark.parametrize(("nodes", "away"), cases([(3, "bc")], [(1, "a")]))
+def test_detached_volumes_only_lead_to_the_audit(aws, nodes, away):
+    cluster = running(aws, nodes)
+    for member in away:
+        cluster.stop_node(f"main/{member}")
+    aws.advance(minutes=3)
+    assert_steps_begin_with(aws, f"{STILL_EXIST} {AUDIT_FIRST}", BACK_UP)
+    assert len(steps_of(aws, "--at", f"{aws.now:%FT%TZ}")) == 2
+
+
+@pytest.mark.parametrize(
+    ("lost", "then"), cases([("abc", "blank")], [("a", "detached"), ("bc", "nothing"), ("bc", "blank")])
+)
+def test_a_real_loss_gets_no_other_remedy(aws, lost, then):
+    cluster = running(aws)
+    cluster.lose_volumes(*(f"main/{member}" for member in lost))
+    if then == "blank":
+        cluster.update_by_kops()
+    elif then == "detached":
+        cluster.stop_node("main/b")
+    aws.advance(minutes=3)
+    assert_steps_begin_with(aws, BACK_UP)
+
+
+@pytest.mark.slow
+def test_a_lost_cluster_gets_no_other_remedy_and_the_event_restores_it(aws):
+    running(aws, nodes=1).lose_volumes()
+    assert len(steps_of(aws)) == 2
+    assert aws.invoke("restore", {"cluster": NAME})["stage"] == "done"
+
+
 @pytest.mark.parametrize(("nodes", "lost", "has_blank"), cases([(3, "c", False)], [(3, "c", True), (5, "bd", False)]))
 def test_a_lost_member_is_named_first(aws, nodes, lost, has_blank):
     cluster, members = running(aws, nodes), [f"main/{member}" for member in lost]
@@ -39,12 +95,7 @@ def test_a_lost_member_is_named_first(aws, nodes, lost, has_blank):
     if has_blank:
         cluster.update_by_kops()
         aws.advance(minutes=1)
-    answer = aws.invoke("restore", {"cluster": NAME})
-    assert answer["stage"] == "planned" and f"1. {', '.join(members)} {AUDIT_FIRST}" in answer["text"]
-    for first, second, *_ in (answer["next_steps"], steps_of(aws)):
-        assert first == f"{', '.join(members)} {AUDIT_FIRST}"
-        assert "first take a backup" in second and STILL_EXIST not in second
-    assert not changes(aws)
+    assert_steps_begin_with(aws, f"{', '.join(members)} {MAY_LACK} {AUDIT_FIRST}", UNDO, BACK_UP)
 
 
 @pytest.mark.slow
@@ -91,7 +142,7 @@ def test_only_a_chosen_backup_for_a_cluster_in_use_warns_of_argo_cd_and_flux(aws
     assert aws.command("download", NAME, file).returncode == 0
     at = ["--at", f"{aws.now:%FT%TZ}"]
     for options in (at, ["--backup", snapshot], ["--file", file, "--state", STORE]):
-        warning, *_, apply = steps_of(aws, *options)
+        warning, _, apply = steps_of(aws, *options)
         assert warning.startswith(GITOPS) and apply.startswith("Apply this plan"), options
     assert GITOPS not in str(steps_of(aws))
 

@@ -30,29 +30,17 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         return vec![after_deletion(deletion, plan, shell)];
     }
     let mut steps = Vec::new();
-    let lacking = match state {
-        ClusterState::InUse { volumes, .. } => members_without(volumes, plan),
-        _ => Vec::new(),
-    };
-    if !lacking.is_empty() && plan.event.wants_newest() {
-        // A plain "don't restore" would be false in a rolling update, and for a runbook's last resort.
-        steps.push(
-            advice!(
-                "{} may lack a working volume. That alone needs no restore while kubectl works. Unless the audit or a \
-                 runbook has sent you here, audit first:",
-                list(&lacking)
-            )
-            .command(shell.audit(Some(plan.cluster()))),
-        );
+    if plan.event.wants_newest() {
+        // These come first, because a new backup would put the mistake into the next plan.
+        steps.extend(other_remedies(plan, state, shell));
     }
     if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
-        let why = match state {
-            ClusterState::InUse { .. } if lacking.is_empty() => "The etcd volumes still exist. To lose less",
-            _ => "The volumes that are left may have newer data. To keep it",
-        };
         steps.push(
-            advice!("{why}, first take a backup, and then plan again, unless you have just done so:")
-                .command(shell.etcd_backup("backup", plan.cluster())),
+            advice!(
+                "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you \
+                 have just done so:"
+            )
+            .command(shell.etcd_backup("backup", plan.cluster())),
         );
     }
     if plan.surviving_data == Some(SurvivingData::UnreadBackups) {
@@ -74,6 +62,31 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     let apply = Event::with_id(Action::Restore, plan.cluster(), &plan.id).command(shell);
     steps.push(offer_to_apply("Apply this plan within an hour. All changes since the backup are lost", apply, shell));
     steps
+}
+
+/// The steps that may lead to a better remedy than a restore, if `main` is in use or its volumes are only detached.
+fn other_remedies(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> {
+    // A plain "don't restore" would be false for an emptied etcd, and for a runbook's last resort.
+    let audit_first = |why: &str| {
+        advice!("{why} Unless the audit or a runbook has sent you here, audit first:")
+            .command(shell.audit(Some(plan.cluster())))
+            .then("It can say OK while etcd is down or empty, so also read the runbook.")
+            .topic("lost-cluster")
+    };
+    let still_exist = "The volumes of main still exist, so a restore may not help.";
+    match state {
+        ClusterState::InUse { volumes, .. } => {
+            let lacking = list(members_without(volumes, plan));
+            let may_lack =
+                format!("{lacking} may lack a working volume. That alone needs no restore while kubectl works.");
+            let undo = advice!("If only some namespaces or objects were added, changed or deleted, undo that instead.");
+            vec![audit_first(if lacking.is_empty() { still_exist } else { &may_lack }), undo.topic("undo-a-deletion")]
+        }
+        ClusterState::NoQuorum(down) if down.values().all(|fault| *fault == VolumeFault::Detached) => {
+            vec![audit_first(still_exist)]
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// The members of `main` that have none of these volumes.

@@ -1,0 +1,115 @@
+"""Follows a person who runs the restore before reading any alert, from the plan's steps to the right remedy."""
+
+import re
+
+import pytest
+
+from harness.history import shop
+from harness.images import emptied_image, put_on, uid_on
+from harness.invariants import assert_runs_on, invoke_offered, run_commands, volumes_of
+from harness.restore_helpers import apply, calls_of, changes, plan
+from harness.shell import blocks, run_bash
+from harness.stack import STORE
+
+NAME = "k8s.mycompany.tld"
+FOUR_TAGS = ("KubernetesCluster", "Name", "k8s.io/etcd/main", "k8s.io/etcd/events", "k8s.io/role/master")
+
+pytestmark = pytest.mark.slow
+
+
+def first_steps(aws):
+    """The steps of the plan that the README's event gets."""
+    answer = aws.invoke("restore", {"cluster": NAME})
+    assert answer["stage"] == "planned"
+    return answer["next_steps"]
+
+
+def page_of(aws, text):
+    """The first page that a text names, on one line."""
+    return " ".join(run_bash(aws, re.search("More: (.*)", text)[1]).split())
+
+
+def test_a_deleted_namespace_is_undone_without_a_restore(aws, tmp_path):
+    shop(aws, with_later=False)
+    # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
+    aws.after_each_call.append(lambda _: [setattr(one, "live_until", None) for one in aws.ec2.snapshots.values()])
+    _, undo, back_up, *_ = first_steps(aws)
+    assert "deleted, undo that instead" in undo and "first take a backup" in back_up
+    assert "first save its disks" in page_of(aws, undo) and not changes(aws)
+
+    _, *steps, create = blocks("docs/runbooks/undo-a-deletion.md")[:5]
+    assert "deleted  Namespace blog" in run_bash(aws, f"set -e; cd {tmp_path}\n{''.join(steps)}")
+    saved = (tmp_path / create.split()[-1]).read_text()
+    assert "kind: Namespace" in saved and "name: fresh" in saved
+    assert changes(aws) == ["CreateSnapshot"]
+
+
+def test_nodes_that_cannot_launch_do_not_cost_the_last_one(aws, stack):
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    assert stack.run(hours=1) == []
+    volumes, (last, *others) = cluster.volumes, [cluster.attached()[f"main/{member}"] for member in "abc"]
+    aws.zones_without_capacity = {"eu-west-2b", "eu-west-2c"}
+    aws.boto("ec2").terminate_instances(InstanceIds=others)
+    aws.advance(minutes=5)
+    first, *_ = first_steps(aws)
+    audit = invoke_offered(aws, first)["text"]
+    assert "etcd has lost its quorum" in audit and "etcd-backup restore" not in audit
+    run_commands(aws, audit, "aws autoscaling")
+    assert "they are still there, so don't restore" in page_of(aws, audit)
+    assert "their instances or their zone are down Don't restore." in page_of(aws, first)
+
+    aws.zones_without_capacity = set()
+    aws.advance(minutes=5)
+    assert_runs_on(aws, cluster, volumes)
+    assert last in cluster.control_plane_nodes and not calls_of(aws, "TerminateInstances")
+
+
+@pytest.mark.parametrize("members", ["a", "abc"])
+def test_an_emptied_etcd_is_restored_although_the_audit_says_ok(aws, stack, members):
+    cluster = stack.add_cluster(control_plane_nodes=len(members))
+    assert stack.run(hours=1) == []
+    before = uid_on(aws.ec2.volumes[cluster.volumes["main/a"]].image)
+    aws.advance(minutes=1)
+    put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
+    first, *_ = first_steps(aws)
+    assert invoke_offered(aws, first)["text"].startswith("OK") and "It can say OK while etcd is down or empty" in first
+    assert "If your data is gone, go on even if the audit says OK." in page_of(aws, first)
+
+    # Now a runbook has sent the person here, and more than some objects are gone.
+    first, undo, back_up, *_ = first_steps(aws)
+    assert "Unless the audit or a runbook has sent you here" in first and undo.startswith("If only some")
+    taken = invoke_offered(aws, back_up)
+    done = apply(aws, invoke_offered(aws, taken["text"]))
+    assert done["healthy"] and uid_on(aws.ec2.volumes[cluster.volumes["main/a"]].image) == before
+
+
+def test_after_a_failed_attempt_by_hand_the_newest_data_comes_back(aws, stack):
+    cluster, ec2 = stack.add_cluster(control_plane_nodes=3), aws.boto("ec2")
+    snapshots = cluster.back_up()
+    aws.advance(minutes=40)
+    newest = cluster.back_up_by_kops(STORE)
+    aws.advance(minutes=5)
+    before_the_loss = f"{aws.now:%FT%TZ}"
+    aws.advance(minutes=1)
+    cluster.lose_volumes()
+    for member, snapshot in snapshots.items():
+        tags = [{"Key": key, "Value": value} for key, value in aws.ec2.tags[snapshot].items() if key in FOUR_TAGS]
+        ec2.create_volume(
+            SnapshotId=snapshot,
+            AvailabilityZone=aws.region + member[-1],
+            TagSpecifications=[{"ResourceType": "volume", "Tags": tags}],
+        )
+    ec2.terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(minutes=30)
+    assert not cluster.volumes
+
+    first, *_ = first_steps(aws)
+    audit = invoke_offered(aws, first)["text"]
+    assert "etcd has lost its quorum" in audit
+    case = page_of(aws, audit).partition("don't restore, except in the first case below")[2].split(" - ")[1]
+    assert "the cluster never ran on them" in case and "Then do restore" in case and "Add `--at`" in case
+    planned = plan(aws, cluster, at=before_the_loss)
+    assert planned["backup"]["id"] == newest and "audit first" not in planned["text"]
+    done = apply(aws, planned)
+    assert done["healthy"]
+    assert_runs_on(aws, cluster, volumes_of(done))
