@@ -31,7 +31,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     }
     let mut steps = Vec::new();
     if plan.event.wants_newest() {
-        // These come first, because a new backup would put the mistake into the next plan.
+        // These come before the backup below. If a namespace was deleted, the next plan would otherwise lack it.
         steps.extend(other_remedies(plan, state, shell));
     }
     if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
@@ -64,7 +64,9 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     steps
 }
 
-/// The steps that may lead to a better remedy than a restore, if `main` is in use or its volumes are only detached.
+/// The steps that may lead to a better remedy than a restore.
+///
+/// There are none unless `main` is in use, or each member that is down only has a detached volume.
 fn other_remedies(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> {
     // A plain "don't restore" would be false for an emptied etcd, and for a runbook's last resort.
     let audit_first = |why: &str| {
