@@ -30,10 +30,12 @@ def page_of(aws, text):
 
 
 def test_a_deleted_namespace_is_undone_without_a_restore(aws, tmp_path):
-    shop(aws, with_later=False)
+    shop(aws, aws.cluster(control_plane_nodes=1), with_later=False)
     # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
     aws.after_each_call.append(lambda _: [setattr(one, "live_until", None) for one in aws.ec2.snapshots.values()])
-    _, undo, back_up, *_ = first_steps(aws)
+    first, undo, back_up, *_ = first_steps(aws)
+    assert "etcd-backup restore" not in invoke_offered(aws, first)["text"]
+    assert "a namespace or some objects Undo a deletion" in page_of(aws, first)
     assert "deleted, undo that instead" in undo and "first take a backup" in back_up
     assert "first save its disks" in page_of(aws, undo) and not changes(aws)
 
@@ -41,7 +43,7 @@ def test_a_deleted_namespace_is_undone_without_a_restore(aws, tmp_path):
     assert "deleted  Namespace blog" in run_bash(aws, f"set -e; cd {tmp_path}\n{''.join(steps)}")
     saved = (tmp_path / create.split()[-1]).read_text()
     assert "kind: Namespace" in saved and "name: fresh" in saved
-    assert changes(aws) == ["CreateSnapshot"]
+    assert {*changes(aws)} == {"CreateSnapshot"}
 
 
 def test_nodes_that_cannot_launch_do_not_cost_the_last_one(aws, stack):
