@@ -50,7 +50,9 @@ def restore_rules(aws: Aws) -> Iterator[RestoreRules]:
 def aws(_aws_of_this_process: Aws) -> Iterator[Aws]:
     _aws_of_this_process.reset()
     yield _aws_of_this_process
+    wrong_offers = _aws_of_this_process.wrong_offers
     _aws_of_this_process.reset()
+    assert not wrong_offers, wrong_offers[0]
 
 
 @pytest.fixture

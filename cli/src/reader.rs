@@ -98,7 +98,7 @@ impl Offers {
     }
 
     fn request<'a>(&self, cluster: &'a ClusterName, selector: Selector, shell: &'a Shell) -> Request<'a> {
-        Request { cluster, selector, command: self.other_backup.clone(), shell }
+        Request { cluster, selector, command: self.other_backup.clone(), event: None, shell }
     }
 
     fn failure(&self, error: &BackupError, request: &Request) -> Failure {

@@ -368,7 +368,7 @@ def test_the_example_event_only_shows_and_has_the_event_that_agrees(aws, stack, 
     before = record(aws)
     shown = aws.invoke("restore", json.loads((ROOT / "events/restore/accept.json").read_text()))
     assert shown["outcome"] == "planned" and record(aws) == before and not aws.messages
-    assert json.loads(shown["text"].splitlines()[-1]) == shown["next_event"]
+    assert json.loads(shown["text"].rpartition("etcd-backup-restore with ")[2]) == shown["next_event"]
     assert aws.invoke("restore", shown["next_event"])["outcome"] == "accepted"
 
 

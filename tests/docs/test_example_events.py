@@ -6,6 +6,7 @@ import re
 import pytest
 
 from harness.lambda_runtime import ROOT, FunctionError
+from harness.offers import offered
 from harness.restore_helpers import changes
 
 EVENTS = ROOT / "events"
@@ -66,7 +67,7 @@ def test_a_plan_has_the_event_that_applies_it(aws, fields):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()
     plan = aws.invoke("restore", {"cluster": cluster.name, **fields})
-    assert json.loads(plan["text"].splitlines()[-1]) == plan["next_event"]
+    assert offered(plan["text"], "restore .* --id") == [("restore", plan["next_event"])]
     assert not changes(aws)
     done = aws.restore(plan["next_event"])
     assert (done["stage"], done["restore_id"], done["next_event"]) == ("done", plan["restore_id"], None)

@@ -57,9 +57,9 @@ def restore(page, name, values=None):
 
 
 def wrapped(text):
-    """As an e-mail program would. Indented lines and commands stay whole."""
+    """As an e-mail program would. Indented lines, commands and events stay whole."""
     lines = text.splitlines()
-    is_whole = re.compile(" |etcd-backup |aws ").match
+    is_whole = re.compile(" |etcd-backup |aws |Or invoke ").match
     return "\n".join(line if is_whole(line) else textwrap.fill(line, COLUMNS, break_on_hyphens=False) for line in lines)
 
 

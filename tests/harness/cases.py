@@ -32,6 +32,8 @@ USUAL_CASES = {
     "test_a_replica_that_falls_behind_is_told_once",
     "test_many_leftovers_warn_once_and_never_beside_a_loss_until_they_are_pruned",
     "test_a_state_store_that_is_denied_resolves_nothing",
+    "test_a_missing_snapshot_is_taken",
+    "test_the_alerts_event_only_plans_for_a_cluster_that_has_lost_all_volumes",
     # The commands, also with a restore that is killed and resumed, and their output on the pages
     "test_cli.py",
     "test_output.py",

@@ -14,6 +14,7 @@ from typing import Any
 
 from harness.emulated_aws.aws import EmulatedAws
 from harness.lambda_runtime import Process, binary, text_in
+from harness.offers import OFFER
 
 QUESTION = "type the name of the cluster"
 QUESTION_OF_CONVERGE = "type yes"
@@ -79,6 +80,8 @@ class Command(Process):
         """Waits for the end."""
         self._wait(lambda: False)
         self.kill()
+        # The pages show alerts.
+        assert "explain" in self.arguments or OFFER not in self.stdout + self.stderr, self
         return self
 
     def wait_for(self, text: str) -> None:

@@ -20,6 +20,7 @@ from botocore.httpsession import DEFAULT_CA_BUNDLE
 
 from harness.emulated_aws.aws import EmulatedAws
 from harness.emulated_aws.server import Request
+from harness.offers import faults_of_alert, faults_of_response
 
 ROOT = Path(__file__).parents[2]
 _numbers = itertools.count(1)
@@ -199,6 +200,9 @@ class Function(Process):
     def is_working(self) -> bool:
         return self._current is not None or bool(self._waiting_events)
 
+    def check_alert(self, text: str) -> None:
+        self._aws.wrong_offers += faults_of_alert(self._current.event, text, self._aws.region)
+
     def _time_out(self, invocation: Invocation) -> None:
         if invocation is self._current:
             self._current = None
@@ -221,6 +225,7 @@ class Function(Process):
         if self._current is None:  # the function failed to start, and ends by itself
             return
         invocation, self._current = self._current, None
+        self._aws.wrong_offers += faults_of_response(invocation.event, body, self._aws.region)
         if action == "response":
             invocation.end(body)
         else:

@@ -258,7 +258,7 @@ def test_records_fit_into_the_table_with_5000_nodes_and_10000_volumes(aws, tmp_p
     assert sum(call.service == "ec2" for call in aws.calls) < 150
     answer = work_on(aws, planned)
     assert answer["stage"] == "done" and "and 8900 more" in answer["text"]
-    assert len(planned["text"]) < 2300 and len(answer["text"]) < 90_000
+    assert len(planned["text"]) < 2600 and len(answer["text"]) < 90_000
 
     # A record drops its oldest entries at 250 KB. Its latest one must fit beside the others while it grows.
     items = aws.boto("dynamodb").scan(TableName="restores")["Items"]

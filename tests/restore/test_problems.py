@@ -9,6 +9,7 @@ from harness.invariants import assert_runs_on, event_to_apply, invoke_offered, r
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import (
     apply,
+    ask,
     begin,
     deny,
     group_of,
@@ -339,6 +340,8 @@ def test_a_cluster_in_another_region_does_not_count_as_deleted(aws, command):
     what, again, _ = aws.command(command, cluster.name).stderr.partition("Error: ")[2].splitlines()
     assert what.startswith(f"{cluster.name} is in us-east-1")
     assert re.fullmatch(f"etcd-backup {command} {cluster.name} (--dry-run )?--region us-east-1", again)
+    # No event follows, because it would go to this Region's function.
+    assert refusal(ask, aws, cluster, command.replace("restore", "plan")).message.splitlines()[:-1] == [what, again]
 
 
 def attach_second_volume(aws, cluster):

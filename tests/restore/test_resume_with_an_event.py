@@ -1,4 +1,4 @@
-"""A person without the command resumes a stopped restore with the event at the end of its text."""
+"""A person without the command resumes a stopped restore with the event in its text."""
 
 import json
 
@@ -6,11 +6,11 @@ import pytest
 
 from harness.cases import cases
 from harness.invariants import assert_runs_on, event_to_apply, volumes_of
+from harness.offers import offered
 from harness.restore_helpers import STAGES, ask, begin, changes, resources, small_cluster, status_of, stopped_at
 
 NAME = "k8s.mycompany.tld"
 STEP = "Solve the problem within two hours. Then resume the restore"
-OFFER = "To resume it without the command, invoke the function with this event:"
 
 
 @pytest.fixture
@@ -19,13 +19,12 @@ def cluster(aws):
 
 
 def event_in(text):
-    *_, offer, event = text.splitlines()
-    assert STEP in text and offer == OFFER, text
-    return json.loads(event)
+    [(_, event)] = offered(text.partition(f"{STEP}:")[2], "restore .* --yes")
+    return event
 
 
 def assert_has_no_event(text):
-    assert OFFER not in text and "restore_id" not in text, text
+    assert "restore_id" not in text, text
 
 
 @pytest.mark.parametrize(
@@ -81,8 +80,7 @@ def test_the_command_does_not_print_the_event(aws, cluster, has_stack):
     for run in (aws.command("restore", NAME, "--yes"), aws.command("status", NAME)):
         assert STEP in run.stdout
         assert_has_no_event(run.stdout + run.stderr)
-    # Without a stack, there is no function to invoke.
-    assert (OFFER in json.loads(aws.command("status", NAME, "-o", "json").stdout)["text"]) == has_stack
+    assert_has_no_event(json.loads(aws.command("status", NAME, "-o", "json").stdout)["text"])
 
 
 @pytest.mark.slow

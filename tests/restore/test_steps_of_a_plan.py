@@ -1,11 +1,13 @@
 """The steps of a plan say when a restore may be needless, or may be undone by Argo CD or Flux."""
 
 import json
+import re
 
 import pytest
 
 from harness.cases import cases
 from harness.invariants import assert_runs_on, invoke_offered
+from harness.offers import OFFER
 from harness.restore_helpers import changes, plan
 from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack
@@ -25,7 +27,7 @@ BACK_UP = (
 )
 GITOPS = (
     "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just before the "
-    "wrong commit reached the deployed branch."
+    "wrong commit reached the deployed branch or, if you only sync by hand, before you synced it."
 )
 
 
@@ -46,8 +48,9 @@ def assert_steps_begin_with(aws, *steps):
     """The README's event and the command have these steps before the two that each plan ends with."""
     answer = aws.invoke("restore", {"cluster": NAME})
     assert answer["stage"] == "planned" and not changes(aws)
-    assert "".join(f"\n{number}. {step}" for number, step in enumerate(steps, 1)) in answer["text"]
-    for *first, pause, apply in (answer["next_steps"], steps_of(aws)):
+    text, *of_event = [re.sub(f"\n{OFFER}.*", "", part) for part in (answer["text"], *answer["next_steps"])]
+    assert "".join(f"\n{number}. {step}" for number, step in enumerate(steps, 1)) in text
+    for *first, pause, apply in (of_event, steps_of(aws)):
         assert first == [*steps] and pause.startswith("Pause kops") and apply.startswith("Apply this plan")
 
 

@@ -6,7 +6,7 @@ use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{utc, with_age};
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
 use etcd_backup_core::restore::{Action, Event, Problem, Stage, Status, Warning};
-use etcd_backup_core::shell::Shell;
+use etcd_backup_core::shell::{Shell, ShellCommand};
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::timeout;
@@ -176,11 +176,11 @@ fn refuse_if_at_work(other: &Status, shell: &Shell) -> Result<(), Failure> {
     if other.progress.is_none() || other.cluster_state.is_some() {
         return Ok(());
     }
-    let command = |name| shell.etcd_backup(name, &other.cluster);
-    let cancel = advice!("To cancel it:").command(command("cancel"));
+    let status = shell.with_place(ShellCommand::new("etcd-backup status").arg(&other.cluster));
+    let cancel = advice!("To cancel it:").command(shell.etcd_backup("cancel", &other.cluster));
     let message =
         advice!("--yes doesn't replace a restore that is making progress. {}\n\nTo follow it:", other.summary)
-            .command(command("status").words("--watch"))
+            .command(status.words("--watch"))
             .then(if other.stage == Stage::CreatingVolumes { cancel } else { "It is too late to cancel it.".into() })
             .then("To replace it anyway, leave out --yes, and answer the question.");
     Err(Failure::new(ErrorKind::RestoreInProgress, message))

@@ -36,7 +36,7 @@ use etcd_backup_core::error::{Error, read_event};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::shell::ShellCommand;
+use etcd_backup_core::shell::{Shell, ShellCommand};
 pub use finding::Severity;
 use jiff::Timestamp;
 pub use response::{Audit, Paragraph, Worst};
@@ -79,7 +79,9 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
     let account = Account::read(&aws, &settings, &event.clusters, now).await?;
-    let context = Context::new(&settings, &invocation.shell, now, &account);
+    // The dashboard would join a command and its event in one line.
+    let shell = Shell { has_events: invocation.shell.has_events && event.widget.is_none(), ..invocation.shell.clone() };
+    let context = Context::new(&settings, &shell, now, &account);
     event.clusters.iter().try_for_each(|name| check_name(&context, name))?;
     let results = rules::run(&context);
     if let Some(widget) = event.widget {
@@ -112,7 +114,7 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
     }
     let others = Truncated::from_iter(context.account.with_control_plane.keys().cloned());
     let command = ShellCommand::new("etcd-backup audit").arg(name);
-    let request = Request { cluster: name, selector: Selector::Latest, command, shell: context.shell };
+    let request = Request { cluster: name, selector: Selector::Latest, command, event: None, shell: context.shell };
     Err(BackupError::not_found(&cluster.state_store, others).error(&request))
 }
 

@@ -216,7 +216,7 @@ fn orphans(audit: &Audit, context: &Context) -> String {
         return String::new();
     }
     let prune = |name: &ClusterName| {
-        let command = context.shell.etcd_backup("prune", name).flag("--deleted", context.deleted.contains_key(name));
+        let command = context.shell.prune(name).flag("--deleted", context.deleted.contains_key(name));
         command.words("--dry-run").to_string()
     };
     format!(

@@ -43,7 +43,7 @@ pub fn of_account(context: &Context) -> Vec<String> {
     let Context { account, shell, .. } = *context;
     let policy = account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}"));
     let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
-    policy.chain(shell.offer_local(|shell| shell.with_place(audit)).map(String::from)).collect()
+    policy.chain(shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from)).collect()
 }
 
 fn of_state_store(context: &Context, cluster: &AuditedCluster) -> Vec<String> {

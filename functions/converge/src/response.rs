@@ -6,8 +6,9 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
 use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
-use etcd_backup_core::shell::Shell;
+use etcd_backup_core::shell::{Shell, ShellCommand};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use crate::actual::Actual;
 use crate::decide::{Action, Decision, Event, Ownership};
@@ -92,13 +93,15 @@ impl Response {
         }
         let needs_decision = !has_consent && !needs_consent.is_empty();
         let sentences = needs_consent.join("\n- ");
+        // No alert has the event that agrees, or one paste could adopt Terraform's policy or lower a retention.
+        let command = if event.action.is_some() { offer_to_apply(&plan_id, shell) } else { shell.converge() };
+        let command = (!shell.will_apply).then_some(command);
         if needs_decision {
-            text += &format!("\n\n{}", ask_for_consent(&sentences, ownership, actual, shell));
+            text += &format!("\n\n{}", ask_for_consent(&sentences, ownership, actual, command));
         } else if !sentences.is_empty() {
             text += &format!("\n\nYou have agreed to this:\n- {sentences}");
-        } else if has_drifted && !shell.will_apply {
-            text +=
-                &format!("\n\n{}", advice!("To make these changes, run this on a terminal:").command(shell.converge()));
+        } else if has_drifted && let Some(command) = command {
+            text += &format!("\n\n{}", advice!("To make these changes, run this on a terminal:").command(command));
         }
         let (plan_id, role_arn) = (has_drifted.then_some(plan_id), desired.role_arn);
         Self { action, outcome, plan_id, policy_id, role_arn, changes, warnings, needs_decision, summary, text }
@@ -153,12 +156,17 @@ fn locks_will_begin(mode: LockMode) -> String {
     )
 }
 
-fn ask_for_consent(sentences: &str, ownership: Ownership, actual: &Actual, shell: &Shell) -> Advice {
+/// The command, and the event that makes the changes of this plan without asking.
+fn offer_to_apply(plan_id: &str, shell: &Shell) -> Advice {
+    let event = json!({"action": Action::Apply, "plan_id": plan_id});
+    shell.offer(ShellCommand::new("etcd-backup converge"), [("converge", event)])
+}
+
+fn ask_for_consent(sentences: &str, ownership: Ownership, actual: &Actual, command: Option<Advice>) -> Advice {
     let other_role = "If other volumes need the role, don't agree. Deploy a stack with another RoleName instead.";
-    let agree = advice!("To agree, run this on a terminal. It shows the changes, and asks:").command(shell.converge());
     advice!("This waits for your consent:\n- {sentences}")
-        .then((!shell.will_apply).then_some(agree))
         .then((actual.role.is_some() && actual.dlm_policies.is_empty()).then_some(other_role))
+        .then(command.map(|command| advice!("To agree, run this on a terminal:").command(command)))
         .topic(if ownership == Ownership::Managed { "settings" } else { "migrate-from-terraform" })
 }
 

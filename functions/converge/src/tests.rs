@@ -472,7 +472,8 @@ fn without_consent_the_plan_says_how_to_continue() {
       create dlm-policy "etcd data lifecycle policy"
 
     Warning: Another DLM policy may be for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right description, and see what would change:
-    aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy' && etcd-backup converge --region eu-west-2
+    aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy'
+    etcd-backup converge --region eu-west-2
 
     When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 

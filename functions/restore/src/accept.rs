@@ -17,7 +17,6 @@ use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
 
 use crate::context::Context;
 use crate::plan;
@@ -49,9 +48,9 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
         let text = format!("There is nothing to accept, because {cluster} is as it was.");
         return Ok(response(AcceptOutcome::Unchanged, String::new(), text));
     };
-    let again = shell.etcd_backup("accept", cluster);
     let outdated = || {
-        let why = advice!("it has changed again meanwhile. To see how it is now:").command(again.clone());
+        let why = advice!("it has changed again meanwhile. To see how it is now:")
+            .command(shell.etcd_backup("accept", cluster));
         refusal(ErrorKind::PlanOutdated, cluster, why)
     };
     if event.shown.as_ref().is_some_and(|shown| *shown != change.fingerprint) {
@@ -59,11 +58,8 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
     }
     if event.dry_run || event.shown.is_none() {
         let agree = Event { dry_run: false, shown: Some(change.fingerprint), ..event.clone() };
-        let mut text = format!("{}\n\nNothing has been accepted. If this was on purpose:\n{again}", change.summary);
-        // The command always asks with `dry_run`.
-        if !event.dry_run {
-            text += &format!("\nOr invoke the function with this event:\n{}", json!(agree));
-        }
+        let offer = advice!("Nothing has been accepted. If this was on purpose:").command(agree.command(shell));
+        let text = format!("{}\n\n{offer}", change.summary);
         return Ok(Acceptance { next_event: Some(agree), ..response(AcceptOutcome::Planned, change.summary, text) });
     }
 

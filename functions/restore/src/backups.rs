@@ -5,6 +5,7 @@ use std::mem;
 
 use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
+use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER, Verification, state_store_note};
 use etcd_backup_core::cluster::tags::{ETCD, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
@@ -265,11 +266,14 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
     // If EC2 refuses one, it still takes the others.
     let backups: Vec<TakenSnapshot> = join_all(snapshots).await.into_iter().try_collect()?;
     let line = |taken: &TakenSnapshot| format!("  {}/{}: {}", taken.etcd_cluster, taken.member, taken.id);
-    let text = format!(
-        "These snapshots have the etcd volumes of {cluster} as they are now:\n{}\nTo see what a restore would do:\n{}",
-        backups.iter().map(line).join("\n"),
-        context.shell.plan(cluster)
-    );
+    // The command waits for the snapshots. A plan that follows the event at once would take an older backup.
+    let wait = "Wait some minutes before you plan or audit, until EC2 has completed them.";
+    let text = advice!("These snapshots have the etcd volumes of {cluster} as they are now:")
+        .then(backups.iter().map(line).join("\n"))
+        .then(context.shell.has_events.then_some(wait))
+        .then("To see what a restore would do:")
+        .command(context.shell.plan(cluster))
+        .into();
     Ok(BackupList { action: Action::Backup, cluster: cluster.clone(), backups, accepted: None, text })
 }
 

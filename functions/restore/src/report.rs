@@ -13,7 +13,6 @@ use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
 
 /// Makes the responses about plans and restores.
 #[derive(Clone, Copy, Debug)]
@@ -45,14 +44,8 @@ impl Report<'_> {
             return with_text(status);
         }
         status.next_steps = next_steps::of_plan(plan, state, self.shell);
-        let mut status = with_text(status);
-        let apply = Event::with_id(Action::Restore, plan.cluster(), &plan.id);
-        // The command doesn't print `text`, so only somebody who has invoked the function reads this.
-        if self.has_schedule {
-            status.text += &format!("\nOr invoke the function with this event:\n{}", json!(apply));
-        }
-        status.next_event = Some(apply);
-        status
+        status.next_event = Some(Event::with_id(Action::Restore, plan.cluster(), &plan.id));
+        with_text(status)
     }
 
     /// The response to an event that may be a repetition, because the response about this restore was lost.
@@ -130,18 +123,10 @@ impl Report<'_> {
         if restore.is_running() && (self.has_schedule || resume.is_none()) {
             self.add_progress(&mut status, record, restore);
         }
-        let mut resume_event = None;
         if record.latest().map(Restore::id) == Some(restore.id()) && !restore.is_drill {
-            (status.next_steps, resume_event) = next_steps::of_restore(restore, state, self);
+            status.next_steps = next_steps::of_restore(restore, state, self);
         }
-        let mut status = with_text(status);
-        if let Some(event) = resume_event.filter(|_| self.has_schedule) {
-            status.text += &format!(
-                "\n\nTo resume it without the command, invoke the function with this event:\n{}",
-                json!(event)
-            );
-        }
-        status
+        with_text(status)
     }
 
     /// The fields that plans and restores have in common.

@@ -42,7 +42,7 @@ pub struct Invocation {
 }
 
 /// What the command knows about the person, and a function doesn't. It is the field `caller` of any event.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Caller {
     /// The ARN of the person's credentials. Anybody can send any ARN, so nothing but messages may depend on it.
@@ -62,11 +62,9 @@ pub struct Caller {
 impl Caller {
     const FIELD: &str = "caller";
 
-    /// The event with this field, unless there is nothing to tell.
+    /// The event with this field. Even if it is empty, it tells a function that the reader has the command.
     pub fn add_to(&self, mut event: Value) -> Value {
-        if *self != Self::default() {
-            event[Self::FIELD] = json!(self);
-        }
+        event[Self::FIELD] = json!(self);
         event
     }
 
@@ -95,6 +93,7 @@ impl Invocation {
     ///
     /// The ARN has the format `arn:<partition>:lambda:<region>:<account>:function:<name>[:<alias>]`.
     fn new(mut event: LambdaEvent<Value>, settings: &Settings) -> Result<Self, Error> {
+        let has_events = event.payload.get(Caller::FIELD).is_none();
         let Caller { arn: caller_arn, profile, state_store, will_apply } = Caller::take_from(&mut event.payload)?;
         let unknown_state = state_store
             .as_deref()
@@ -106,7 +105,7 @@ impl Invocation {
         let deadline = i64::try_from(event.context.deadline).ok();
         Ok(Self {
             partition: part(1),
-            shell: Shell { profile, unknown_state, will_apply, ..Shell::new(part(3)) },
+            shell: Shell { profile, unknown_state, will_apply, has_events, ..Shell::new(part(3)) },
             account: part(4),
             caller_arn,
             is_nondestructive: part(7) == NONDESTRUCTIVE,
@@ -118,8 +117,15 @@ impl Invocation {
 }
 
 /// Whether the event comes from a schedule or an AWS service, and not from a person.
+///
+/// A person may write fields into the console's example of such an event, and they must not be ignored. No other field
+/// counts, because AWS may add some, and a wrong refusal would stop all schedules.
 pub fn is_from_aws(event: &Value) -> bool {
+    let is_by_person =
+        |part: &Value| ["action", "cluster", "clusters", "alert"].iter().any(|it| part.get(it).is_some());
     EventBridgeEvent::<Value>::deserialize(event).is_ok_and(|event| event.source.starts_with("aws."))
+        && !is_by_person(event)
+        && !is_by_person(&event["detail"])
 }
 
 /// Handles invocations until Lambda stops the process. If a setting isn't accepted, each of them fails.

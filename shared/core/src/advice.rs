@@ -4,10 +4,11 @@ use std::fmt::{self, Display};
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::format::{Truncated, sanitize};
 use crate::ids::{ClusterName, VolumeId};
-use crate::shell::{Shell, ShellCommand};
+use crate::shell::{Shell, ShellCommand, quotable};
 
 /// An error, a warning or a next step. It keeps its parts until it is displayed, so no code has to search its text.
 ///
@@ -25,6 +26,8 @@ pub struct Advice {
 enum Part {
     Text(String),
     Command(ShellCommand),
+    /// The line with the events that do the same as the command above it.
+    Events(String),
 }
 
 /// Begins an [`Advice`]. The arguments are those of `format!`.
@@ -37,11 +40,12 @@ macro_rules! format_advice {
 pub use format_advice as advice;
 
 impl Advice {
-    pub fn command(self, command: ShellCommand) -> Self {
+    /// Adds a [`ShellCommand`], or one with its events from [`Shell::offer`].
+    pub fn command(self, command: impl Into<Self>) -> Self {
         self.then(command)
     }
 
-    pub fn commands(self, commands: impl IntoIterator<Item = ShellCommand>) -> Self {
+    pub fn commands(self, commands: impl IntoIterator<Item: Into<Self>>) -> Self {
         commands.into_iter().fold(self, Self::command)
     }
 
@@ -88,7 +92,7 @@ impl Advice {
 impl Display for Advice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = self.parts.iter().map(|part| match part {
-            Part::Text(text) => text.clone(),
+            Part::Text(text) | Part::Events(text) => text.clone(),
             Part::Command(command) => command.to_string(),
         });
         let more = self.topic.map(|topic| format!("More: etcd-backup explain {topic}"));
@@ -141,6 +145,19 @@ impl<T, const MAX: usize> Truncated<T, MAX> {
 }
 
 impl Shell {
+    /// An `etcd-backup` command with its place, and below it the events that do the same without the command.
+    ///
+    /// Each event comes with its function, such as `restore`. They are left out unless [`Self::has_events`] is set.
+    pub fn offer(&self, command: ShellCommand, events: impl IntoIterator<Item = (&'static str, Value)>) -> Advice {
+        let mut advice = Advice::from(self.with_place(command));
+        let invocation = |(function, event)| format!("etcd-backup-{function} with {}", quotable(&event));
+        let invocations = events.into_iter().map(invocation).join(" and then ");
+        if self.has_events && !self.is_local && !invocations.is_empty() {
+            advice.parts.push(Part::Events(format!("Or invoke {invocations}")));
+        }
+        advice
+    }
+
     /// Offers `accept` for a change that may be a loss. It never has `--yes`.
     pub fn offer_accept(&self, cluster: &ClusterName) -> Advice {
         advice!("If this was on purpose, accept it (see etcd-backup explain on-purpose):")
@@ -158,7 +175,7 @@ impl Shell {
     }
 
     /// If the stack doesn't know the person's state store, says so, and offers a command that runs without the stack.
-    pub fn offer_local(&self, command: impl FnOnce(&Self) -> ShellCommand) -> Option<Advice> {
+    pub fn offer_local(&self, command: impl FnOnce(&Self) -> Advice) -> Option<Advice> {
         let store = self.unknown_state.as_ref()?;
         Some(
             advice!(
@@ -188,6 +205,17 @@ mod tests {
         Try again.
         More: etcd-backup explain tags
         ");
+    }
+
+    #[test]
+    fn no_sentence_is_joined_to_an_event() {
+        let shell = Shell { has_events: true, ..Shell::new("z1".to_owned()) };
+        insta::assert_snapshot!(advice!("Check:").command(shell.audit(Some(&"k8s".into()))).and("Then wait."), @r#"
+        Check:
+        etcd-backup audit k8s --region z1
+        Or invoke etcd-backup-restore with {"action":"check","cluster":"k8s"} and then etcd-backup-audit with {"alert":false,"clusters":["k8s"]}
+        Then wait.
+        "#);
     }
 
     #[test]

@@ -105,7 +105,8 @@ pub fn keep_or_adopt(shell: &Shell, id: &str) -> Advice {
         "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the \
          right description, and see what would change:"
     )
-    .command(update.option("--description", DLM_POLICY_DESCRIPTION).and(shell.converge()))
+    .command(update.option("--description", DLM_POLICY_DESCRIPTION))
+    .command(shell.converge())
 }
 
 /// A tag that stops a DLM policy: a schedule copies it from volumes, and also adds a tag with its key.

@@ -183,6 +183,8 @@ class EmulatedAws:
 
         self.calls: list[Call] = []
         self.messages: list[dict[str, Any]] = []
+        # Commands in responses and alerts that aren't followed by their events. See harness/offers.py.
+        self.wrong_offers: list[str] = []
         self.violations: list[dict[str, Any]] = []
         self._known_duplicates: set[str] = set()
         # By access key: what the template allows each process of a function.

@@ -85,6 +85,8 @@ def publish(aws: "EmulatedAws", call: Call) -> Answer:
     answer = answer_by_moto(call)
     if answer.status == 200:
         aws.messages.append({"subject": subject, "message": text})
+        if check := getattr(aws.functions.get(call.access_key_id), "check_alert", None):
+            check(text)
     return answer
 
 

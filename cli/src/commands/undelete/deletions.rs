@@ -132,7 +132,7 @@ impl Report<'_> {
             let backup = cluster.client.shell().etcd_backup("backup", &cluster.catalog.cluster);
             let before = since.checked_sub(MARGIN).unwrap_or(*since).min(deletions.timeline.from);
             let again = self.with_place(self.arguments.command("undelete").option("--since", before));
-            under(&what, [backup, again])
+            under(&what, [backup, again.into()])
         });
         lines.collect()
     }

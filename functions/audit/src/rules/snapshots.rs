@@ -209,7 +209,7 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
             schedule.name
         );
         let next_step = advice!("Look in CloudTrail for failed calls of DeleteSnapshot. To see what can be deleted:")
-            .command(context.shell.etcd_backup("prune", &cluster.name).words("--dry-run"));
+            .command(context.shell.prune(&cluster.name).words("--dry-run"));
         let cause = format!("surplus of {}", schedule.name);
         findings.push(Finding::warning(Kind::RetentionWrong, message, next_step).of_volume(volume).with_cause(cause));
     }
@@ -227,8 +227,7 @@ pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
             "{name} has {number} snapshots that are past their retention, and that DLM will never delete, for example \
              of replaced nodes. They cost money, and count for the Region's quota."
         );
-        let next_step =
-            advice!("To see what can be deleted:").command(context.shell.etcd_backup("prune", name).words("--dry-run"));
+        let next_step = advice!("To see what can be deleted:").command(context.shell.prune(name).words("--dry-run"));
         Some(Finding::warning(Kind::RetentionWrong, message, next_step).of_cluster(name).with_cause("orphans"))
     });
     findings.collect()

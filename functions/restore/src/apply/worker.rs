@@ -387,8 +387,8 @@ fn status_for_alert(
     restore: &Restore,
     state: Option<&ClusterState>,
 ) -> Status {
-    // Those who read an alert don't have the profile of the person who began the restore.
-    let shell = &Shell::new(context.shell.region.clone());
+    // Those who read an alert don't have the profile of the person who began the restore, and may lack the command.
+    let shell = &Shell { has_events: true, ..Shell::new(context.shell.region.clone()) };
     Report { shell, ..context.report(Action::Status) }.of_restore(record, restore, state)
 }
 

@@ -20,7 +20,7 @@ use super::Report;
 const OFFERED_AGAIN_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 
 /// A sentence, and the command that applies a plan or resumes a restore, unless the caller is about to do that.
-fn offer_to_apply(sentence: &str, command: ShellCommand, shell: &Shell) -> Advice {
+fn offer_to_apply(sentence: &str, command: Advice, shell: &Shell) -> Advice {
     if shell.will_apply { advice!("{sentence}.") } else { advice!("{sentence}:").command(command) }
 }
 
@@ -53,8 +53,8 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         // Their next sync would repeat a deletion. The restore also undoes the `Retain` that has saved a pod's disk.
         steps.push(
             "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just \
-             before the wrong commit reached the deployed branch. The restore may end the pause, and resume a sync \
-             that had begun."
+             before the wrong commit reached the deployed branch or, if you only sync by hand, before you synced it. \
+             The restore may end the pause, and resume a sync that had begun."
                 .into(),
         );
     }
@@ -98,11 +98,11 @@ fn members_without<'a>(volumes: &BTreeSet<VolumeId>, plan: &'a Plan) -> Vec<&'a 
     current.filter(|(_, member)| !member.old.iter().any(|id| volumes.contains(id))).map(|(key, _)| key).collect()
 }
 
-/// The steps for the latest restore of a record. If they say to resume it after a problem, also the event for that.
-pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Report) -> (Vec<Advice>, Option<Event>) {
+/// The steps for the latest restore of a record.
+pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Report) -> Vec<Advice> {
     let Report { shell, now, .. } = report;
     if let Some(ClusterState::Deleted(deletion)) = state {
-        return (vec![after_deletion(deletion, &restore.plan, shell)], None);
+        return vec![after_deletion(deletion, &restore.plan, shell)];
     }
     let keeps_options = restore.stage == Stage::Cancelled && now < restore.started_at + OFFERED_AGAIN_WITHIN;
     let new_plan = if keeps_options { restore.plan.event.command(shell) } else { shell.plan(restore.plan.cluster()) };
@@ -118,7 +118,7 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Repor
         Some(ClusterState::Unknown(_)) => restore.stage != Stage::Done && restore.has_touched_cluster,
         _ => false,
     };
-    let steps = match restore.stage {
+    match restore.stage {
         // The later restore has its record elsewhere. The cluster is down for a while even if all goes well.
         Stage::Replaced if now < restore.stage_began_at + IDLE_MAX && state != Some(&ClusterState::Lost) => vec![
             advice!(
@@ -145,24 +145,17 @@ pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, report: Repor
             steps.extend(after_restore(restore, shell));
             steps
         }
-        _ => return during_restore(restore, state, shell),
-    };
-    (steps, None)
+        _ => during_restore(restore, state, shell),
+    }
 }
 
 fn after_deletion(deletion: &Deletion, plan: &Plan, shell: &Shell) -> Advice {
     deletion.next_step(plan.cluster(), shell).topic("deleted-cluster")
 }
 
-fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> (Vec<Advice>, Option<Event>) {
+fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell) -> Vec<Advice> {
     let command = |name| shell.etcd_backup(name, restore.plan.cluster());
     let mut steps = vec![advice!("Until it is done, {NO_KOPS}.")];
-    let mut resume_event = None;
-    if restore.problem.is_some() {
-        let resume = shell.resume(restore.plan.cluster(), restore.id());
-        steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", resume, shell));
-        resume_event = Some(Event::with_id(Action::Restore, restore.plan.cluster(), restore.id()));
-    }
     let may_have_newer_data = match restore.stage {
         Stage::CreatingVolumes => matches!(state, Some(ClusterState::InUse { .. })),
         Stage::ReplacingControlPlane => true,
@@ -179,10 +172,15 @@ fn during_restore(restore: &Restore, state: Option<&ClusterState>, shell: &Shell
     } else if may_have_newer_data && state.is_some() {
         steps.push("When it resumes, all changes since the backup are lost.".into());
     }
+    // This comes after the step above, which says what resuming loses.
+    if restore.problem.is_some() {
+        let resume = shell.resume(restore.plan.cluster(), restore.id());
+        steps.push(offer_to_apply("Solve the problem within two hours. Then resume the restore", resume, shell));
+    }
     if !restore.has_touched_cluster {
         steps.push(advice!("To end it without changing the cluster:").command(command("cancel")));
     }
-    (steps, resume_event)
+    steps
 }
 
 fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {

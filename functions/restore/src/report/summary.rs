@@ -1,12 +1,12 @@
 //! The beginning of a response: a sentence, and a table with the backup, the volumes, the control-plane nodes and the
 //! nodes.
 
+use etcd_backup_core::advice::Advice;
 use etcd_backup_core::backup::{BackupMetadata, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::{count, duration, list, reported, sanitize, to_the_second, utc, with_age};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
 use etcd_backup_core::restore::{CancelReason, Drift, Plan, Restore, Stage, SurvivingData, Warning};
-use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
@@ -52,12 +52,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&Surviv
 }
 
 /// The summary of a restore or a drill. If it is paused, `resume` is the command that resumes it.
-pub fn of_restore(
-    restore: &Restore,
-    state: Option<&ClusterState>,
-    resume: Option<&ShellCommand>,
-    report: Report,
-) -> String {
+pub fn of_restore(restore: &Restore, state: Option<&ClusterState>, resume: Option<&Advice>, report: Report) -> String {
     let plan = &restore.plan;
     let mut rows = vec![backup_row(plan, &to_the_second(plan.backup.at))];
     if restore.is_unfinished() {

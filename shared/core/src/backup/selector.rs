@@ -1,7 +1,9 @@
 //! How a person asks for a backup.
 
 use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
 
+use crate::advice::Advice;
 use crate::format::to_the_second;
 use crate::ids::{BackupId, ClusterName};
 use crate::shell::{Shell, ShellCommand};
@@ -65,18 +67,27 @@ pub struct Request<'a> {
     pub selector: Selector,
     /// The command without the selector, and without the options that `shell` adds: `etcd-backup get CLUSTER pods`.
     pub command: ShellCommand,
+    /// The event for the function restore that does the same, if there is one. It has no selector either.
+    pub event: Option<Value>,
     pub shell: &'a Shell,
 }
 
 impl Request<'_> {
     /// The same command again.
-    pub fn again(&self) -> ShellCommand {
-        let command = self.command.clone().optional("--at", self.selector.at());
-        self.shell.with_place(command.optional("--backup", self.selector.id()))
+    pub fn again(&self) -> Advice {
+        let command =
+            self.command.clone().optional("--at", self.selector.at()).optional("--backup", self.selector.id());
+        let mut event = self.event.clone();
+        match (&mut event, &self.selector) {
+            (Some(event), Selector::At(at)) => event["at"] = json!(at),
+            (Some(event), Selector::Id(id)) => event["backup"] = json!(id),
+            _ => {}
+        }
+        self.shell.offer(command, event.map(|event| ("restore", event)))
     }
 
     /// The same command for exactly this backup.
-    pub fn with_backup(&self, id: &BackupId) -> ShellCommand {
+    pub fn with_backup(&self, id: &BackupId) -> Advice {
         Self { selector: Selector::Id(id.clone()), ..self.clone() }.again()
     }
 }

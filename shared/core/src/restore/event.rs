@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use strum::IntoStaticStr;
 
+use crate::advice::Advice;
 use crate::backup::{Request, Selector};
 use crate::error::{Error, ErrorKind, read_event};
 use crate::ids::{BackupId, ClusterName, RestoreId};
@@ -154,7 +155,7 @@ impl Event {
 
     /// The event that only plans what this one asks for.
     pub fn as_plan(&self) -> Self {
-        Self { action: Action::Plan, ..self.clone() }
+        Self { action: Action::Plan, dry_run: false, shown: None, ..self.clone() }
     }
 
     pub fn selector(&self) -> Selector {
@@ -163,13 +164,19 @@ impl Event {
 
     /// What messages about backups need to offer a plan with the same options.
     pub fn request<'a>(&'a self, shell: &'a Shell) -> Request<'a> {
-        let plan = Self { action: Action::Plan, at: None, backup: None, copy: false, restore_id: None, ..self.clone() };
-        Request { cluster: &self.cluster, selector: self.selector(), command: plan.words(), shell }
+        let plan = Self { at: None, backup: None, copy: false, restore_id: None, ..self.as_plan() };
+        Request {
+            cluster: &self.cluster,
+            selector: self.selector(),
+            command: plan.words(),
+            event: Some(json!(plan)),
+            shell,
+        }
     }
 
-    /// The command that does what this event asks for. It asks before it restores.
-    pub fn command(&self, shell: &Shell) -> ShellCommand {
-        shell.with_place(self.words())
+    /// The command that does what this event asks for, and this event. Only the command asks before it restores.
+    pub fn command(&self, shell: &Shell) -> Advice {
+        shell.offer(self.words(), [("restore", json!(self))])
     }
 
     #[deny(unused_variables, reason = "a command without one of the fields would do something else")]
@@ -199,6 +206,19 @@ impl Event {
     /// Whether it asks for the newest backup, and not for a certain one.
     pub fn wants_newest(&self) -> bool {
         self.at.is_none() && self.backup.is_none() && self.file.is_none()
+    }
+}
+
+impl Shell {
+    /// The command that shows the plan for the newest backup, and changes nothing.
+    pub fn plan(&self, cluster: &ClusterName) -> Advice {
+        Event::new(Action::Plan, cluster).command(self)
+    }
+
+    /// The command that resumes a restore. It doesn't ask again, so never offer it for one that may not have begun.
+    pub fn resume(&self, cluster: &ClusterName, id: &RestoreId) -> Advice {
+        let event = Event::with_id(Action::Restore, cluster, id);
+        self.offer(event.words().words("--yes"), [("restore", json!(event))])
     }
 }
 

@@ -8,7 +8,7 @@ use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::error::AwsError;
 use crate::ids::ClusterName;
-use crate::shell::{Shell, ShellCommand};
+use crate::shell::Shell;
 
 /// A cluster's folder in the state store that has no private keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,8 +95,9 @@ pub fn in_other_region(
     cluster: &ClusterName,
     region: &str,
     shell: &Shell,
-    command: impl FnOnce(&Shell) -> ShellCommand,
+    command: impl FnOnce(&Shell) -> Advice,
 ) -> Advice {
-    let there = Shell { region: region.to_owned(), ..shell.clone() };
+    // An event names no Region, and there may be no stack.
+    let there = Shell { region: region.to_owned(), has_events: false, ..shell.clone() };
     advice!("{cluster} is in {region}, not in {}. Try again there:", shell.region).command(command(&there))
 }
