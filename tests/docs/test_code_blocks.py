@@ -13,6 +13,7 @@ import pytest
 from harness.images import kubernetes_objects, put_on, replaced_image
 from harness.invariants import assert_runs_on
 from harness.lambda_runtime import ROOT
+from harness.offers import send_offered
 from harness.programs import require
 from harness.restore_helpers import ask, changes, refusal
 from harness.shell import blocks, run_bash, run_with_real_cli, section
@@ -132,13 +133,28 @@ def test_the_first_commands_of_the_readme_need_no_stack_and_change_nothing(aws, 
     assert not changes(aws)
 
 
-def test_the_reference_invokes_each_function_and_changes_nothing(aws, cluster, shell):
+def test_the_reference_invokes_each_function_and_changes_nothing(aws, cluster, shell, tmp_path, monkeypatch):
+    require("jq")
+    monkeypatch.chdir(tmp_path)
     [invoke] = blocks("docs/reference/events.md", "Send an event")
-    converge, audit, plan = [
-        json.JSONDecoder().raw_decode(line)[0] for line in run_bash(aws, invoke, shell).splitlines()
-    ]
-    assert (converge["outcome"], audit["clusters"][0]["cluster"], plan["stage"]) == ("drifted", cluster.name, "planned")
-    assert not changes(aws)
+    _, converge, audit, plan = re.split('{"StatusCode".*\n', run_bash(aws, invoke, shell))
+    assert converge.startswith("To change") and cluster.name in audit and plan.startswith("Plan r-")
+    assert json.loads((tmp_path / "response.json").read_text())["text"] == plan.strip()
+    assert not changes(aws) and not aws.messages
+
+
+def test_invoke_takes_what_a_message_offers_and_prints_errors(aws, cluster, shell, tmp_path, monkeypatch):
+    require("jq")
+    monkeypatch.chdir(tmp_path)
+    function, end, _ = blocks("docs/reference/events.md", "Send an event")[0].partition("\n}\n")
+
+    def invoke(arguments):
+        run_bash(aws, f"{function}{end}invoke {arguments} > saved.txt", shell)
+        return (tmp_path / "saved.txt").read_text()
+
+    name, event = re.search("Or invoke (.*) with (.*)", invoke("""restore '{"action":"list"}'""")).groups()
+    assert f"The backups of {cluster.name}" in invoke(f"{name} '{event}'")
+    assert "\naction: unknown variant `undo`" in invoke("""restore '{"action":"undo"}'""")
 
 
 def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
@@ -193,18 +209,14 @@ def test_a_snapshot_without_tags_is_restored_as_the_page_on_errors_says(aws):
     assert re.search(f"Backup .*{snapshot}", run_bash(aws, tag_and_plan.replace("snap-0123456789abcdef0", snapshot)))
 
 
-def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(aws, tmp_path, monkeypatch):
-    require("jq")
-    monkeypatch.chdir(tmp_path)
+def test_the_earlier_cluster_is_restored_with_events_as_the_page_on_errors_says(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     [good] = cluster.back_up().values()
     aws.advance(hours=1)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.back_up()
-    [backup, *_] = re.findall(r"--backup (\S+)", refusal(ask, aws, cluster, "plan").message)
-    [invoke] = blocks("docs/runbooks/errors.md", "BackupDoubtful")
-    printed = run_bash(aws, invoke.replace("snap-0123456789abcdef0", backup))
-    done = aws.restore(json.loads(printed.splitlines()[-1]))
+    plan = send_offered(aws, refusal(ask, aws, cluster, "plan").message, "restore")
+    done = send_offered(aws, plan["text"], "restore .* --id")
     assert (done["stage"], done["backup"]["id"]) == ("done", good)
 
 
