@@ -115,3 +115,34 @@ def test_after_a_failed_attempt_by_hand_the_newest_data_comes_back(aws, stack):
     done = apply(aws, planned)
     assert done["healthy"]
     assert_runs_on(aws, cluster, volumes_of(done))
+
+
+def test_a_damaged_etcd_of_events_is_restored(aws, stack):
+    cluster = stack.add_cluster()
+    assert stack.run(hours=1) == []
+    put_on(aws, cluster, {"events/a": None})
+    first, *_ = first_steps(aws)
+    page = page_of(aws, first)
+    assert "no other row fits Find out whether a restore helps" in page and "`/var/log/etcd-events.log`" in page
+    assert "most members of either etcd cluster have lost or damaged data Restore" in page
+    done = apply(aws, plan(aws, cluster))
+    assert done["healthy"] and aws.ec2.volumes[cluster.volumes["events/a"]].image
+    assert_runs_on(aws, cluster, volumes_of(done))
+
+
+def test_volumes_that_new_nodes_do_not_find_get_their_tags_back(aws, stack):
+    cluster, ec2 = stack.add_cluster(control_plane_nodes=3), aws.boto("ec2")
+    assert stack.run(hours=1) == []
+    volumes, tag = volumes_of(aws.plan_and_restore({"cluster": NAME})), "k8s.io/role/control-plane"
+    ec2.delete_tags(Resources=[*volumes.values()], Tags=[{"Key": tag}])
+    ec2.terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(minutes=30)
+    audit = invoke_offered(aws, first_steps(aws)[0])["text"]
+    assert "etcd has lost its quorum" in audit and not cluster.attached()
+    assert "Leave out the volumes with the tag `etcd-backup/replaced-by`. Give the others" in page_of(aws, audit)
+
+    of_etcd = [id for id in aws.ec2.volumes if ".etcd-" in aws.ec2.tags[id].get("Name", "")]
+    others = [id for id in of_etcd if "etcd-backup/replaced-by" not in aws.ec2.tags[id]]
+    ec2.create_tags(Resources=others, Tags=[{"Key": tag, "Value": "1"}])
+    assert_runs_on(aws, cluster, volumes)
+    assert not aws.violations

@@ -5,6 +5,7 @@ needs the programs in PROGRAMS on the PATH.
 import base64
 import json
 import re
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -388,6 +389,42 @@ def test_overwritten_objects_are_compared_and_replaced(k8s):
     assert k8s.get("-n house configmap/door gadget/door", "{.items[*].data.colour}") == "red red"
     k8s.paste("kubectl replace")
     assert k8s.get("-n house configmap/door gadget/door", "{.items[*].data.colour}") == "blue blue"
+
+
+def test_the_runbook_brings_back_an_overwritten_deployment_webhook_and_job(aws, k8s, tmp_path):
+    page = "docs/runbooks/undo-a-deletion.md"
+    [example] = re.findall("overwritten .*no `--since`: `(.*?)`", section(page, "Other kinds of mistakes"))
+    [save], [create] = blocks(page, "3. Save the deleted objects"), blocks(page, "4. Create them again")
+    cluster = aws.cluster(etcd_clusters=("main",), control_plane_nodes=1)
+    hook = {"name": "a.example.com", "clientConfig": {"url": "https://a.example.com"}, "sideEffects": "None"}
+    hook |= {"admissionReviewVersions": ["v1"], "timeoutSeconds": 3}
+    k8s.apply(new("admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration", "guard", webhooks=[hook]))
+    k8s.run("""kubectl create namespace mall
+        kubectl -n mall create deployment web --image=nginx
+        kubectl -n mall create job report --image=busybox""")
+    names = ["deployment/web -n mall", "validatingwebhookconfiguration/guard", "job/report -n mall"]
+    fields = "{.spec.template.spec.containers[0].image}{.webhooks[0].timeoutSeconds}{.spec.activeDeadlineSeconds}"
+    before = [k8s.get(name, fields) for name in names]
+    k8s.back_up_in(aws, cluster, tmp_path)
+    # `history` has whole seconds.
+    time.sleep(2)
+    k8s.run("""kubectl -n mall set image deployment/web nginx=httpd
+        kubectl patch validatingwebhookconfiguration guard -p '{"webhooks":[{"name":"a.example.com","timeoutSeconds":9}]}'
+        kubectl -n mall patch job report -p '{"spec":{"activeDeadlineSeconds":9000}}'""")
+    k8s.back_up_in(aws, cluster, tmp_path)
+
+    for name in names:
+        history = k8s.run(f"etcd-backup history {cluster.name} {name}").stdout
+        at = re.findall(r"^(\S+ \S+)  changed .* by kubectl-(?:set|patch)", history, re.MULTILINE)[0]
+        arguments = re.sub("'.*'", f"'{at}'", example).replace("deployment/web -n shop", name)
+        k8s.undelete(save.partition(cluster.name)[2].replace("-n blog", arguments))
+        if "job" in name:
+            k8s.paste("kubectl replace", status=1)
+            k8s.run(f"kubectl delete {name}\n{create}")
+        else:
+            assert "\n+" in k8s.paste("kubectl diff", status=1)
+            k8s.paste("kubectl replace")
+    assert [k8s.get(name, fields) for name in names] == before
 
 
 def test_a_deleted_definition_comes_back_with_its_objects_in_all_namespaces(k8s):
