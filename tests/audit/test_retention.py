@@ -1,10 +1,13 @@
 """Tests the findings about retention, about a full policy, and about snapshots that DLM doesn't delete."""
 
+import json
 import re
+from datetime import datetime
 
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.cases import cases
 from harness.invariants import invoke_offered
 from harness.restore_helpers import calls_of
 from harness.terraform import create_unmanaged_policy
@@ -174,6 +177,171 @@ def test_a_new_count_is_silent_without_a_deletion(aws, is_managed, counts):
         for _ in range(3):
             assert "retention_wrong" not in audited(aws)
             assert found_after(aws, days=1) == []
+
+
+def change_daily(aws, *others, **fields):
+    """Somebody edits the daily schedule in the console, or adds others."""
+    [policy] = aws.policies.values()
+    daily, *rest = policy.details["Schedules"]
+    details = policy.details | {"Schedules": [daily | fields, *rest, *others]}
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
+
+
+def delete_policy(aws):
+    aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
+
+
+def at_time(aws, time):
+    aws.advance(seconds=(datetime.strptime(time, "%H:%M") - aws.now).seconds)
+
+
+def marked_gaps(aws):
+    return aws.invoke("audit", {"widgetContext": {}}).count("UTC: snapshot missing")
+
+
+def warning_days(aws, days):
+    """On how many of the next days the audit has `retention_wrong`. converge and the audit of changes run each day."""
+    found = []
+    for _ in range(days):
+        at_time(aws, "08:00")
+        aws.invoke("converge", SCHEDULED_EVENT)
+        found.append("retention_wrong" in audited(aws))
+    assert found == sorted(found, reverse=True), "the warning has come late, or has come back"
+    return sum(found)
+
+
+@pytest.mark.parametrize("is_seen", cases([True], [False]))
+def test_a_stray_count_hides_no_deleted_snapshots(aws, is_seen):
+    cluster = recorded_cluster(aws, is_managed=True)
+    at_time(aws, "05:35")
+    change_daily(aws, RetainRule={"Count": 3})
+    assert not is_seen or audited(aws) == "3/3"
+    at_time(aws, "06:30")
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws) == audited(aws) == "3/14 retention_wrong"
+    assert "lacks the snapshots of 11 of the last 14 daily runs" in aws.messages[-1]["message"]
+    assert marked_gaps(aws) == 11 * len(cluster.volumes)
+    assert warning_days(aws, 12) == 11
+
+
+@pytest.mark.parametrize("is_seen", cases([True], [False]))
+def test_a_new_policy_hides_no_deleted_snapshots(aws, is_seen):
+    cluster = recorded_cluster(aws, is_managed=True)
+    delete_policy(aws)
+    for id in [id for member in cluster.volumes for id in daily_snapshots(aws, cluster, member)[:-1]]:
+        aws.boto("ec2").delete_snapshot(SnapshotId=id)
+    assert not is_seen or audited(aws) == "policy_missing"
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws) == audited(aws) == "1/14 retention_wrong"
+    assert "lacks the snapshots of 13 of the last 14 daily runs" in aws.messages[-1]["message"]
+    assert marked_gaps(aws) == 13 * len(cluster.volumes)
+    assert warning_days(aws, 14) == 12
+
+
+def test_the_runs_without_a_policy_are_only_counted_when_there_is_one_again(aws):
+    recorded_cluster(aws, is_managed=True)
+    delete_policy(aws)
+    aws.advance(days=2)
+    assert not re.match(r"\d", audited(aws))
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws).startswith("12/14") and "retention_wrong" in audited(aws)
+
+
+WEEKLY = {"CreateRule": {"CronExpression": "cron(0 6 ? * SUN *)"}, "RetainRule": {"Count": 52}, "CopyTags": True}
+
+
+@pytest.mark.parametrize(
+    ("case", "is_seen"), cases([("alone", True)], [("alone", False), ("weekly", True), ("other name", True)])
+)
+def test_a_deleted_policy_is_silent_while_its_snapshots_are_there(aws, case, is_seen):
+    unmanaged_cluster(aws, **{"Name": "Nightly", "RetainRule": {"Count": 30}} if case == "other name" else {})
+    aws.plan_and_converge()
+    if case == "weekly":
+        change_daily(aws, WEEKLY | {"Name": "Weekly"})
+    assert warning_days(aws, 15) == 0
+    delete_policy(aws)
+    assert not is_seen or "policy_missing" in audited(aws)
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws).split()[0] == "14/14"
+    assert warning_days(aws, 15) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("days_until_consent", [0, 3, None])
+def test_the_team_raises_lowers_and_raises_the_count_in_silence(aws, days_until_consent):
+    recorded_cluster(aws, is_managed=True)
+    aws.settings["RETAIN_COUNT"] = "20"
+    assert warning_days(aws, 4) == 0
+    aws.settings["RETAIN_COUNT"] = "5"
+    assert warning_days(aws, days_until_consent or 0) == 0
+    if days_until_consent is not None:
+        aws.plan_and_converge()
+    assert "retention_wrong" not in audited(aws) and warning_days(aws, 3) == 0
+    aws.settings["RETAIN_COUNT"] = "14"
+    assert "retention_wrong" not in audited(aws) and warning_days(aws, 15) == 0
+
+
+@pytest.mark.slow
+def test_a_count_from_before_the_adoption_is_no_stray_count(aws):
+    recorded_cluster(aws, is_managed=False)
+    change_daily(aws, RetainRule={"Count": 3})
+    assert warning_days(aws, 2) == 0
+    aws.plan_and_converge()
+    assert warning_days(aws, 15) == 0
+
+
+@pytest.mark.slow
+def test_a_first_deployment_beside_the_snapshots_of_a_deleted_policy_is_silent(aws):
+    unmanaged_cluster(aws)
+    delete_policy(aws)
+    aws.advance(days=3)
+    assert "policy_missing" in audited(aws)
+    aws.plan_and_converge()
+    assert warning_days(aws, 15) == 0
+
+
+@pytest.mark.slow
+def test_a_policy_that_terraform_creates_anew_is_silent(aws):
+    recorded_cluster(aws, is_managed=False)
+    [old] = aws.policies.values()
+    delete_policy(aws)
+    aws.boto("dlm").create_lifecycle_policy(
+        ExecutionRoleArn=old.role_arn, Description=old.description, State="ENABLED", PolicyDetails=old.details
+    )
+    assert audited(aws) == "14/14 policy_unmanaged" and warning_days(aws, 3) == 0
+    aws.plan_and_converge()
+    assert warning_days(aws, 15) == 0
+
+
+@pytest.mark.slow
+def test_the_snapshots_of_another_policy_that_exists_are_no_runs(aws):
+    cluster = recorded_cluster(aws, is_managed=True)
+    [ours] = aws.policies.values()
+    aws.boto("dlm").create_lifecycle_policy(
+        ExecutionRoleArn=ours.role_arn, Description="Theirs", State="ENABLED", PolicyDetails=ours.details
+    )
+    aws.advance(days=3)
+    for member in cluster.volumes:
+        aws.boto("ec2").delete_snapshot(
+            SnapshotId=ours.snapshots["Daily 2 week etcd snapshots", cluster.volumes[member]][-2]
+        )
+    assert audited(aws).startswith("13/14")
+
+
+@pytest.mark.slow
+def test_a_record_with_the_id_of_the_policy_is_still_used(aws):
+    cluster = recorded_cluster(aws, is_managed=True)
+    table, [policy] = aws.boto("dynamodb"), aws.policies
+    [item] = [item for item in table.scan(TableName="restores")["Items"] if '"daily"' in str(item)]
+    stored = json.dumps(item).replace('\\"interval_hours', f'\\"policy_id\\":\\"{policy}\\",\\"interval_hours')
+    assert policy in stored
+    table.put_item(TableName="restores", Item=json.loads(stored))
+    change_daily(aws)
+    assert audited(aws) == "14/14" and warning_days(aws, 15) == 0
+    table.put_item(TableName="restores", Item=json.loads(stored))
+    change_daily(aws)
+    delete_oldest(aws, cluster)
+    assert audited(aws).startswith("2/14")
 
 
 def test_a_raised_age_is_silent_although_older_snapshots_still_expire(aws):

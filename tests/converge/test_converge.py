@@ -328,7 +328,7 @@ def test_the_topic_hears_that_a_deleted_policy_was_created_again(aws):
     [message] = aws.messages
     assert message["subject"].startswith("A DLM policy for etcd snapshots was created")
     assert only_policy(aws).id in message["message"] and "monthly" in message["message"]
-    assert "check with etcd-backup list" in message["message"]
+    assert "If an earlier policy was deleted, add your own schedules again" in message["message"]
 
 
 @pytest.mark.parametrize("resource", ["iam-attachment", "iam-role", "iam-policy"])

@@ -324,17 +324,14 @@ impl Account {
 
     /// The policy's daily schedule, and since when its runs are due.
     ///
-    /// That is the recorded time if the values are the same, and otherwise the policy's last change. But if only the
-    /// count is new, and the interval is 24 hours, the runs whose snapshots DLM still had at that change stay due.
+    /// That is the recorded time if the values are the same, even in another policy. Otherwise it is the policy's last
+    /// change. But if only the count is new, and the interval is 24 hours, the runs whose snapshots DLM still had at
+    /// that change stay due.
     pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
-        if self.dlm_failure.is_some() {
-            return recorded;
-        }
         // While another policy takes the snapshots instead, ours owes no runs.
         let policy = self.policy().filter(|_| self.other_policy().is_none())?;
         let schedule = self.actual(&settings.daily)?;
         let actual = DailySchedule {
-            policy_id: policy.id.clone(),
             interval_hours: schedule.interval_hours,
             start_time: schedule.start_time,
             retention: policy.retention(schedule.name),
@@ -350,14 +347,26 @@ impl Account {
         // A shorter interval may skip a run at the change, which would warn for the whole retention.
         // Test: `test_a_new_count_is_silent_if_a_short_interval_skips_a_run`.
         let is_once_a_day = schedule.interval_hours == 24;
+        // converge sets such a count back, and the snapshots that DLM has deleted meanwhile are then missing. Before an
+        // adoption, a low count is intended. Test: `test_a_stray_count_hides_no_deleted_snapshots`.
+        let is_stray = has_count && policy.is_adopted() && schedule.retain_count < settings.daily.retain_count;
         let since = match recorded.filter(is_same_except_retention) {
             Some(recorded) if recorded.retention == actual.retention => return Some(recorded),
+            Some(recorded) if recorded.retention > actual.retention && is_stray => return Some(recorded),
             Some(DailySchedule { since, retention: Some(old_retention), .. }) if has_count && is_once_a_day => {
                 since.max(policy.modified - old_retention)
             }
             _ => policy.modified,
         };
         (policy.state == ENABLED).then_some(DailySchedule { since, ..actual })
+    }
+
+    /// What to record of the daily schedule.
+    ///
+    /// The record stays while no policy is known to work, or a new policy would hide that snapshots were deleted.
+    pub fn daily_to_record(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
+        let stays = self.dlm_failure.is_some() || self.is_dlm_stopped();
+        self.daily_schedule(recorded.clone(), settings).or(recorded.filter(|_| stays))
     }
 }
 

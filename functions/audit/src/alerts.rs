@@ -80,7 +80,7 @@ impl Sender<'_> {
             Err(error) => return self.send_unconfirmed(&found, &error, audit).await,
         };
         let mut history = record.entries.pop().unwrap_or_default();
-        history.daily = self.context.account.daily_schedule(history.daily, self.context.settings);
+        history.daily = self.context.account.daily_to_record(history.daily, self.context.settings);
         let end = |incident: &Incident| end_of(self.context, self.results, incident);
         let changes = history.add(&found, self.context.now, end, |incident| awaits_backup(self.context, incident));
         let critical = self.send_findings(&changes.new, audit).await?;

@@ -29,12 +29,11 @@ pub struct History {
 
 /// The daily schedule of the DLM policy, and since when its runs are due. The record of the alerts keeps it.
 ///
-/// DLM only tells when anything in the policy last changed, so an adoption, a repair or a new count would hide that the
-/// oldest snapshots were deleted. Tests: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`,
-/// `test_a_new_count_hides_no_deleted_snapshots`.
+/// DLM only tells when anything in the policy last changed, so an adoption, a repair, a new count or a new policy would
+/// hide that the oldest snapshots were deleted. Tests: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`,
+/// `test_a_new_count_hides_no_deleted_snapshots`, `test_a_new_policy_hides_no_deleted_snapshots`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DailySchedule {
-    pub policy_id: String,
     pub interval_hours: i32,
     pub start_time: Time,
     pub retention: Option<SignedDuration>,

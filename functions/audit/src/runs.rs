@@ -42,7 +42,7 @@ impl Runs {
         if let (Some(volume), Some(policy)) = (present, context.account.policy())
             && context.schedules.contains(schedule)
         {
-            let changed_at = context.last_change(cluster, [volume].into_iter());
+            let changed_at = volume.created.max(cluster.restored_at().unwrap_or_default());
             let first_run = schedule.latest_run(changed_at) + schedule.interval();
             let due_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
             due.push(first_run.max(schedule.first_run_after(due_since))..=due_run);

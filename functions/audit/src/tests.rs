@@ -1060,7 +1060,7 @@ fn retention_wrong() {
 /// Records the daily schedule, as an audit with `"changes"` does. Returns since when its runs are due.
 fn record_daily(account: &mut Account) -> Option<Timestamp> {
     let settings = Settings::read(&|_| None).unwrap();
-    account.recorded_daily = account.daily_schedule(account.recorded_daily.clone(), &settings);
+    account.recorded_daily = account.daily_to_record(account.recorded_daily.clone(), &settings);
     account.recorded_daily.as_ref().map(|daily| daily.since)
 }
 
@@ -1075,28 +1075,44 @@ fn since_when_the_daily_schedule_is_unchanged() {
     let delete: Damage = |a| a.policies.ours.clear();
     let keep_28: Damage = |a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(28);
     let keep_7: Damage = |a| schedules(a)[0].retain_rule.as_mut().unwrap().count = Some(7);
+    let unmanage: Damage = |a| a.policies.ours[0].tags.clear();
     let record: Damage = |a| _ = record_daily(a);
     let two_weeks_before = Some(time("07T12:00"));
-    let cases: [(&[Damage], _); 19] = [
+    let cases: [(&[Damage], _); 23] = [
         (&[|a| schedules(a).truncate(1)], kept),
-        (&[|a| a.policies.ours[0].tags.clear()], kept),
+        (&[unmanage], kept),
         (&[disable], kept),
         (&[delete, |a| a.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"))], kept),
         (&[|a| a.recorded_daily = None], anew),
-        (&[|a| a.policies.ours[0].id = "policy-2".to_owned()], anew),
+        (&[|a| a.policies.ours[0].id = "policy-2".to_owned()], kept),
         (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().interval = Some(12), keep_28], anew),
         (&[|a| schedules(a)[0].create_rule.as_mut().unwrap().times = Some(vec!["05:00".to_owned()])], anew),
         (&[keep_28], two_weeks_before),
-        (&[keep_7], two_weeks_before),
+        (&[keep_7], kept),
+        (&[keep_7, unmanage], two_weeks_before),
         (&[keep_28, record, keep_7], two_weeks_before),
-        (&[keep_7, record, keep_28], Some(time("14T12:00"))),
-        (&[keep_28, disable], None),
+        (&[keep_7, record, keep_28], two_weeks_before),
+        (&[unmanage, keep_7, record, keep_28], Some(time("14T12:00"))),
+        // A raise is followed, even if it stays below the settings.
+        (
+            &[keep_7, |a| a.recorded_daily.as_mut().unwrap().retention = Some(SignedDuration::from_hours(72))],
+            Some(time("18T12:00")),
+        ),
+        // converge doesn't set an age back.
+        (
+            &[|a| {
+                schedules(a)[0].retain_rule =
+                    Some(RetainRule::builder().interval(7).interval_unit("DAYS".into()).build())
+            }],
+            anew,
+        ),
+        (&[keep_28, disable], kept),
         (&[keep_28, target_other_volumes], anew),
         (&[target_other_volumes], anew),
-        (&[target_other_volumes, disable], None),
+        (&[target_other_volumes, disable], kept),
         (&[|a| a.policies.others = a.policies.ours.clone(), disable], None),
         (&[|a| schedules(a)[0].name = Some("Nightly".to_owned())], None),
-        (&[delete], None),
+        (&[delete], kept),
     ];
     for (number, (changes, expected)) in cases.into_iter().enumerate() {
         let mut account = healthy("a");

@@ -113,9 +113,8 @@ fn settings_were_changed(invocation: &Invocation, text: String) -> Alert {
 
 /// Nothing shows whether there was a policy before, so the text must also fit a first deployment.
 fn policy_was_created(invocation: &Invocation, response: &Response) -> Alert {
-    let next_step = "After a first deployment, there is nothing to do. If an earlier policy was deleted, check with \
-        etcd-backup list and the cluster's name that its snapshots are still there, because the audit doesn't count \
-        them. Then add your own schedules again, such as a monthly one, and your rules to copy or share snapshots.";
+    let next_step = "After a first deployment, there is nothing to do. If an earlier policy was deleted, add your \
+        own schedules again, such as a monthly one, and your rules to copy or share snapshots.";
     Alert {
         subject: invocation.subject("A DLM policy for etcd snapshots was created"),
         text: format!(

@@ -96,6 +96,7 @@ fn with_a_stack() {
         (
             |account| {
                 account.policies.ours[0].created = time("22T06:50");
+                account.policies.ours[0].modified = time("22T06:50");
                 account.snapshots.clear();
                 account.records.clear();
             },
@@ -105,6 +106,7 @@ fn with_a_stack() {
         (
             |account| {
                 account.policies.ours[0].created = time("22T06:50");
+                account.policies.ours[0].modified = time("22T06:50");
                 account.snapshots.clear();
                 has_no_backup(account);
             },
