@@ -329,6 +329,23 @@ def test_the_snapshots_of_another_policy_that_exists_are_no_runs(aws):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["Company", "Daily 2 week etcd snapshots"])
+def test_the_untagged_snapshots_of_a_deleted_policy_are_no_runs_and_no_finding(aws, name):
+    cluster, dlm = recorded_cluster(aws, is_managed=True), aws.boto("dlm")
+    [ours] = aws.policies.values()
+    details = ours.details | {"Schedules": [ours.details["Schedules"][0] | {"Name": name, "CopyTags": False}]}
+    theirs = dlm.create_lifecycle_policy(
+        ExecutionRoleArn=ours.role_arn, Description="Theirs", State="ENABLED", PolicyDetails=details
+    )
+    assert found_after(aws, days=3) == []
+    dlm.delete_lifecycle_policy(PolicyId=theirs["PolicyId"])
+    assert audited(aws) == "14/14"
+    yesterday = ours.snapshots["Daily 2 week etcd snapshots", cluster.volumes["main/a"]][-2]
+    aws.boto("ec2").delete_snapshot(SnapshotId=yesterday)
+    assert audited(aws) == "13/14 retention_wrong"
+
+
+@pytest.mark.slow
 def test_a_record_with_the_id_of_the_policy_is_still_used(aws):
     cluster = recorded_cluster(aws, is_managed=True)
     table, [policy] = aws.boto("dynamodb"), aws.policies

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use etcd_backup_aws::dlm::Orphan;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, cluster_of};
+use etcd_backup_core::cluster::tags::cluster_of;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
@@ -42,7 +42,7 @@ pub struct Context<'a> {
     pub orphans: HashMap<&'a VolumeId, Vec<(&'a Snapshot, Orphan)>>,
     /// How many of these are past their retention and aren't locked, by cluster. A cluster without any is left out.
     pub expired_orphans: HashMap<ClusterName, usize>,
-    /// The snapshots that our DLM policy took, and the daily ones of a policy that it has replaced, by volume.
+    /// The snapshots that our DLM policy took, by volume.
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
 }
 
@@ -53,20 +53,13 @@ impl<'a> Context<'a> {
             .into_iter()
             .map(|(name, listed)| (name.clone(), AuditedCluster::new(name, listed, account, now)))
             .partition(|(_, cluster)| cluster.exists);
+        let taken = account.snapshots.iter().filter(|one| account.has_taken(one));
         let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
         let orphans = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
         let expired = orphans.iter().filter(|(one, orphan)| {
             now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
         });
         let daily = account.actual(&settings.daily).unwrap_or(settings.daily);
-        let daily_since = account.daily_schedule(account.recorded_daily.clone(), settings).map(|daily| daily.since);
-        // Earlier snapshots prove no runs, or a first deployment beside those of a deleted policy would warn of the gap.
-        let is_of_deleted_policy = |one: &Snapshot| {
-            one.tags.get(DLM_POLICY).is_some_and(|id| !account.policies.ids.contains(id))
-                && daily_since.is_some_and(|since| one.started > since)
-                && daily.has_taken(one)
-        };
-        let taken = account.snapshots.iter().filter(|one| account.has_taken(one) || is_of_deleted_policy(one));
         Self {
             settings,
             shell,
@@ -74,7 +67,7 @@ impl<'a> Context<'a> {
             account,
             schedules: settings.schedules().filter_map(|schedule| account.actual(schedule)).collect(),
             daily,
-            daily_since,
+            daily_since: account.daily_schedule(account.recorded_daily.clone(), settings).map(|daily| daily.since),
             due_run: daily.due_run(now),
             clusters,
             deleted,
