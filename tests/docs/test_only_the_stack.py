@@ -268,7 +268,8 @@ def test_a_persons_field_in_an_event_of_aws_is_refused(aws, function, is_in_deta
     small_cluster(aws).lose_volumes()
     for field in ({"action": "plan"}, {"cluster": NAME}, {"clusters": [NAME]}, {"alert": False}):
         event = SCHEDULED_EVENT | ({"detail": field} if is_in_detail else field)
-        assert refusal(aws.invoke, function, event).type == "InvalidEvent", field
+        refused = refusal(aws.invoke, function, event)
+        assert refused.type == "InvalidEvent" and "send only yours" in refused.message, field
     assert not writes(aws)
     # AWS may add other fields.
     aws.invoke(function, SCHEDULED_EVENT | {"new": 1, "detail": {"state": "new"}})

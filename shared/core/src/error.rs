@@ -231,7 +231,9 @@ impl AwsError {
 ///
 /// [`ErrorKind::InvalidEvent`], which names the field.
 pub fn read_event<Event: DeserializeOwned>(event: &serde_json::Value) -> Result<Event, Error> {
-    let invalid = |message: &str| Error::new(ErrorKind::InvalidEvent, sanitize(message));
+    // Otherwise a person would remove the example's fields one at a time.
+    let hint = event.get("detail-type").map(|_| "If you have put your fields into an example of AWS, send only yours.");
+    let invalid = |message: &str| Error::new(ErrorKind::InvalidEvent, Advice::from(sanitize(message)).then(hint));
     let Some(fields) = event.as_object() else {
         return Err(invalid("expected a JSON object, for example {}"));
     };
