@@ -139,9 +139,9 @@ def test_volumes_that_new_nodes_do_not_find_get_their_tags_back(aws, stack):
     aws.advance(minutes=30)
     audit = invoke_offered(aws, first_steps(aws)[0])["text"]
     assert "etcd has lost its quorum" in audit and not cluster.attached()
-    assert "Leave out the volumes with the tag `etcd-backup/replaced-by`. Give the others" in page_of(aws, audit)
+    assert "the tag `etcd-backup/replaced-by`, and those without a `k8s.io/etcd/…` tag." in page_of(aws, audit)
 
-    of_etcd = [id for id in aws.ec2.volumes if ".etcd-" in aws.ec2.tags[id].get("Name", "")]
+    of_etcd = [id for id in aws.ec2.volumes if any(key.startswith("k8s.io/etcd/") for key in aws.ec2.tags[id])]
     others = [id for id in of_etcd if "etcd-backup/replaced-by" not in aws.ec2.tags[id]]
     ec2.create_tags(Resources=others, Tags=[{"Key": tag, "Value": "1"}])
     assert_runs_on(aws, cluster, volumes)
