@@ -171,7 +171,9 @@ def test_nothing_that_exists_is_changed_without_consent(aws):
     plan = aws.invoke("converge", {"action": "plan"})
     for event in ({}, SCHEDULE):
         answer = aws.invoke("converge", event)
-        assert (answer["outcome"], answer["text"]) == ("drifted", plan["text"])
+        # Only the plan has the event that agrees.
+        text = plan["text"].replace(f'"apply","plan_id":"{plan["plan_id"]}"', '"plan"')
+        assert (answer["outcome"], answer["text"]) == ("drifted", text)
     assert not writes(aws) and not aws.messages
 
     # The tag is written first. If the run ends there, the next scheduled run goes on.
@@ -204,7 +206,7 @@ def test_another_policy_for_the_same_volumes_prevents_a_second_one(aws):
     assert "nothing takes etcd snapshots" in aws.messages[-1]["subject"]
 
     # The warning says how to adopt it.
-    plan = run_commands(aws, answer["warnings"][0])
+    plan = run_commands(aws, answer["warnings"][0], "aws |etcd-backup ")
     run_commands(aws, plan, "etcd-backup ", typed="yes\n")
     assert (only_policy(aws).state, policy.tags) == ("ENABLED", {"managed-by": "etcd-backup"})
 

@@ -32,10 +32,10 @@ def send_offered(aws: Any, text: str, command: str) -> Any:
 def events_of(command: str, region: str) -> list[Event]:
     """The events that do what a command does before its question. Only the one for `--id` does more."""
     _, name, cluster, *words = shlex.split(re.sub(r"^(\S+ \S+) --", r"\1 '' --", command))
+    if name == "prune" or {"--local", "--file"} & {*words} or words[words.index("--region") + 1] != region:
+        return []
     fields: dict[str, Any] = {}
     for word in (rest := iter(words)):
-        if word in ("--local", "--file") or name == "prune" or word == "--region" and next(rest) != region:
-            return []
         if word in _FIELDS:
             fields[_FIELDS[word]] = next(rest)
         elif word == "--zone":
@@ -43,7 +43,7 @@ def events_of(command: str, region: str) -> list[Event]:
         elif word in ("--copy", "--all"):
             fields[word.removeprefix("--")] = True
         else:
-            assert word in ("--region", "--dry-run", "--yes"), f"no field is known for {word}: {command}"
+            assert word in ("--region", region, "--dry-run", "--yes"), f"no field is known for {word}: {command}"
     if name == "converge":
         return [("converge", {"action": "plan"})]
     if name == "audit" and not cluster:

@@ -303,7 +303,7 @@ def test_a_time_between_archived_snapshots_names_the_last_one_before_it(aws):
         aws.advance(days=30)
     with pytest.raises(FunctionError) as error:
         plan(aws, cluster, at="2027-01-05T00:00:00Z")
-    assert re.findall(r"snap-\w+", error.value.message) == [monthly[1], monthly[0], monthly[1], monthly[1]]
+    assert re.findall(r"snap-\w+", error.value.message) == [monthly[1], monthly[0], *[monthly[1]] * 3]
     listed = aws.invoke("restore", {"cluster": cluster.name, "action": "list", "all": True})["text"]
     assert all(id in listed for id in monthly)
 

@@ -216,6 +216,7 @@ mod tests {
         Or invoke etcd-backup-restore with {"action":"check","cluster":"k8s"} and then etcd-backup-audit with {"alert":false,"clusters":["k8s"]}
         Then wait.
         "#);
+        assert_eq!(shell.offer(ShellCommand::new("etcd-backup get"), []).to_string(), "etcd-backup get --region z1");
     }
 
     #[test]
