@@ -301,6 +301,27 @@ def test_a_first_deployment_beside_the_snapshots_of_a_deleted_policy_is_silent(a
 
 
 @pytest.mark.slow
+def test_after_a_deleted_policy_no_run_is_due_while_the_cluster_is_lost(aws):
+    cluster = recorded_cluster(aws, is_managed=True)
+    assert warning_days(aws, 2) == 0
+    delete_policy(aws)
+    aws.invoke("converge", SCHEDULED_EVENT)
+    cluster.lose_volumes()
+    aws.advance(days=1)
+    assert aws.restore({"cluster": cluster.name})["stage"] == "done"
+    assert warning_days(aws, 3) == 0
+
+
+@pytest.mark.slow
+def test_the_hourly_runs_of_a_deleted_policy_are_not_counted(aws):
+    managed_cluster(aws)
+    assert warning_days(aws, 2) == 0
+    delete_policy(aws)
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert "0 of the 0 hourly runs" in aws.invoke("audit", {"widgetContext": {}})
+
+
+@pytest.mark.slow
 def test_a_policy_that_terraform_creates_anew_is_silent(aws):
     recorded_cluster(aws, is_managed=False)
     [old] = aws.policies.values()

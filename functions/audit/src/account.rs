@@ -326,7 +326,7 @@ impl Account {
     ///
     /// That is the recorded time if the values are the same, even in another policy. Otherwise it is the policy's last
     /// change. But if only the count is new, and the interval is 24 hours, the runs whose snapshots DLM still had at
-    /// that change stay due.
+    /// that change stay due. A count that converge will set back is no change. `None` if a changed policy isn't enabled.
     pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
         // While another policy takes the snapshots instead, ours owes no runs.
         let policy = self.policy().filter(|_| self.other_policy().is_none())?;
@@ -363,7 +363,7 @@ impl Account {
 
     /// What to record of the daily schedule.
     ///
-    /// The record stays while no policy is known to work, or a new policy would hide that snapshots were deleted.
+    /// The record stays while no policy is known to work. Otherwise a new policy would hide deleted snapshots.
     pub fn daily_to_record(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
         let stays = self.dlm_failure.is_some() || self.is_dlm_stopped();
         self.daily_schedule(recorded.clone(), settings).or(recorded.filter(|_| stays))

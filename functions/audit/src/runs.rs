@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::ids::{MAIN, MemberKey};
+use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
@@ -26,8 +26,6 @@ pub struct Runs {
 
 impl Runs {
     /// The runs of a schedule for a member. The snapshots of its earlier volumes count too.
-    ///
-    /// So do those of a deleted policy for the daily runs, if they are from after the recorded time.
     pub fn of_member(
         context: &Context,
         cluster: &AuditedCluster,
@@ -35,18 +33,10 @@ impl Runs {
         key: &MemberKey,
     ) -> Self {
         let present = cluster.etcd.volumes.get(key).map(|volumes| volumes[0]);
-        let with_snapshots = cluster.snapshots_of(key).iter().map(|snapshot| &snapshot.volume_id).dedup();
+        let snapshots = cluster.snapshots_of(key);
+        let with_snapshots = snapshots.iter().map(|snapshot| &snapshot.volume_id).dedup();
         let volumes = chain!(present.map(|volume| &volume.id), with_snapshots).unique();
-        let recorded_since = context.daily_since.filter(|_| *schedule == context.daily);
-        // Earlier ones prove nothing, or a first deployment beside those of a deleted policy would warn of the gap.
-        let of_deleted_policies = cluster.snapshots_of(key).iter().filter(|one| {
-            one.tags.get(DLM_POLICY).is_some_and(|id| !context.account.policies.ids.contains(id))
-                && recorded_since.is_some_and(|since| one.started > since)
-        });
-        let snapshots_of = |volume| {
-            chain!(context.taken_of(volume), of_deleted_policies.clone().filter(move |one| one.volume_id == *volume))
-        };
-        let times = volumes.map(|volume| snapshot_times(schedule, snapshots_of(volume).copied())).collect_vec();
+        let times = volumes.map(|volume| snapshot_times(context, schedule, volume, snapshots)).collect_vec();
         let taken = BTreeSet::from_iter(times.iter().flatten().map(|time| schedule.latest_run(*time)));
 
         let due_run = schedule.due_run(context.now);
@@ -56,7 +46,7 @@ impl Runs {
         {
             let changed_at = volume.created.max(cluster.restored_at().unwrap_or_default());
             let first_run = schedule.latest_run(changed_at) + schedule.interval();
-            let due_since = recorded_since.unwrap_or(policy.modified);
+            let due_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
             due.push(first_run.max(schedule.first_run_after(due_since))..=due_run);
         }
 
@@ -102,12 +92,25 @@ impl fmt::Display for Runs {
     }
 }
 
-/// When a schedule has taken the usable snapshots of a volume, oldest first.
+/// When a schedule has taken the usable snapshots of a volume, oldest first. `found` has its member's snapshots.
 ///
 /// One of another schedule only counts if a restore finds it, because `snapshot_tag_wrong` may not report it.
 /// Test: `a_hidden_snapshot_of_another_schedule_is_no_run`.
-fn snapshot_times<'a>(schedule: &SnapshotSchedule, snapshots: impl Iterator<Item = &'a Snapshot>) -> Vec<Timestamp> {
-    let own = snapshots.filter(|one| one.is_usable() && schedule.has_taken(one));
+fn snapshot_times(
+    context: &Context,
+    schedule: &SnapshotSchedule,
+    volume: &VolumeId,
+    found: &[&Snapshot],
+) -> Vec<Timestamp> {
+    // The daily runs stay due after a policy is deleted, so its snapshots count. Those from before the runs were due
+    // don't, or a first deployment beside old snapshots would warn of the days in between.
+    let of_deleted_policies = found.iter().filter(|one| {
+        one.volume_id == *volume
+            && one.tags.get(DLM_POLICY).is_some_and(|id| !context.account.policies.ids.contains(id))
+            && context.daily_since.is_some_and(|since| *schedule == context.daily && one.started > since)
+    });
+    let own =
+        chain!(context.taken_of(volume), of_deleted_policies).filter(|one| one.is_usable() && schedule.has_taken(one));
     let counted = own.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
     counted.map(|snapshot| snapshot.started).sorted().collect()
 }

@@ -93,7 +93,8 @@ impl Response {
         }
         let needs_decision = !has_consent && !needs_consent.is_empty();
         let sentences = needs_consent.join("\n- ");
-        // No alert has the event that agrees, or one paste could adopt Terraform's policy or lower a retention.
+        // A schedule names no action, and its text may become an alert. With the event that agrees in an alert, one paste
+        // could adopt Terraform's policy or lower a retention.
         let command = if event.action.is_some() { offer_to_apply(&plan_id, shell) } else { shell.converge() };
         let command = (!shell.will_apply).then_some(command);
         if needs_decision {

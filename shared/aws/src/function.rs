@@ -118,8 +118,9 @@ impl Invocation {
 
 /// Whether the event comes from a schedule or an AWS service, and not from a person.
 ///
-/// A person may write fields into the console's example of such an event, and they must not be ignored. No other field
-/// counts, because AWS may add some, and a wrong refusal would stop all schedules.
+/// A person may write their fields into the console's example of such an event. The function then refuses it, instead
+/// of ignoring them. Only these four fields show that, because AWS may add others, and refusing those would stop all
+/// schedules.
 pub fn is_from_aws(event: &Value) -> bool {
     let is_by_person =
         |part: &Value| ["action", "cluster", "clusters", "alert"].iter().any(|it| part.get(it).is_some());

@@ -145,9 +145,9 @@ impl<T, const MAX: usize> Truncated<T, MAX> {
 }
 
 impl Shell {
-    /// An `etcd-backup` command with its place, and below it the events that do the same without the command.
+    /// An `etcd-backup` command with this shell's options, and below it the events that do the same.
     ///
-    /// Each event comes with its function, such as `restore`. They are left out unless [`Self::has_events`] is set.
+    /// Each event comes with its function, such as `restore`. They need [`Self::has_events`], and `--local` has none.
     pub fn offer(&self, command: ShellCommand, events: impl IntoIterator<Item = (&'static str, Value)>) -> Advice {
         let mut advice = Advice::from(self.with_place(command));
         let invocation = |(function, event)| format!("etcd-backup-{function} with {}", quotable(&event));
