@@ -227,6 +227,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_request_offers_its_own_event_again() {
+        let shell = Shell { has_events: true, ..Shell::new("z1".to_owned()) };
+        let event = Event::read(&json!({"action": "plan", "cluster": "k8s", "at": "2026-11-22T00:00:00Z"})).unwrap();
+        insta::assert_snapshot!(event.request(&shell).again(), @r#"
+        etcd-backup restore k8s --dry-run --at 2026-11-22T00:00:00Z --region z1
+        Or invoke etcd-backup-restore with {"action":"plan","at":"2026-11-22T00:00:00Z","cluster":"k8s"}
+        "#);
+    }
+
+    #[test]
     fn a_wrong_event_is_explained() {
         let error = |fields: Value| {
             let mut event = json!({"cluster": "k8s"});
