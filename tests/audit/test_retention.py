@@ -238,6 +238,30 @@ def test_a_new_policy_hides_no_deleted_snapshots(aws, is_seen):
     assert warning_days(aws, 14) == 12
 
 
+@pytest.mark.parametrize("is_seen", [True, False])
+@pytest.mark.parametrize(("change", "cell"), [("count", "3/14"), ("policy and snapshots", "0/14"), ("policy", "14/14")])
+def test_the_schedules_of_the_stack_tell_what_a_change_has_cost(aws, stack, is_seen, change, cell):
+    cluster = stack.add_cluster()
+    stack.run(minutes=15)
+    aws.advance(days=15)
+    at_time(aws, "05:50" if change == "count" else "09:05")
+    if change == "count":
+        change_daily(aws, RetainRule={"Count": 3})
+    else:
+        delete_policy(aws)
+        for id in daily_snapshots(aws, cluster) if change != "policy" else []:
+            aws.boto("ec2").delete_snapshot(SnapshotId=id)
+    # converge's hour may begin at any minute.
+    if is_seen:
+        stack.run(only=("audit",), minutes=45)
+    else:
+        aws.advance(minutes=45)
+    aws.invoke("converge", SCHEDULED_EVENT)
+    told = [subject for subject in stack.run(hours=2) if "retention" in subject]
+    assert f" {cell} " in stack.text and stack.text.startswith("OK" if change == "policy" else "WARNING")
+    assert told[:1] == ([] if change == "policy" else [f"WARNING: retention wrong for {cluster.name}"])
+
+
 def test_the_runs_without_a_policy_are_only_counted_when_there_is_one_again(aws):
     recorded_cluster(aws, is_managed=True)
     delete_policy(aws)
