@@ -4,11 +4,11 @@ use std::fmt::{self, Display};
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::format::{Truncated, sanitize};
+use crate::format::{Truncated, is_control, sanitize};
 use crate::ids::{ClusterName, VolumeId};
-use crate::shell::{Shell, ShellCommand, quotable};
+use crate::shell::{Shell, ShellCommand};
 
 /// An error, a warning or a next step. It keeps its parts until it is displayed, so no code has to search its text.
 ///
@@ -158,6 +158,29 @@ impl Shell {
         advice
     }
 
+    /// A command for a cluster that is named like its action: `shell.etcd_backup("list", cluster)`.
+    pub fn etcd_backup(&self, action: &'static str, cluster: &ClusterName) -> Advice {
+        let event = json!({"action": action, "cluster": cluster});
+        self.offer(ShellCommand::new("etcd-backup").words(action).arg(cluster), [("restore", event)])
+    }
+
+    /// The command that audits one cluster, or all.
+    pub fn audit(&self, cluster: Option<&ClusterName>) -> Advice {
+        let audit = ShellCommand::new("etcd-backup audit");
+        let Some(cluster) = cluster else {
+            return self.offer(audit, [("audit", json!({"alert": false}))]);
+        };
+        // The function audit alone would repeat the stored check, and so the advice to check again.
+        let check = ("restore", json!({"action": "check", "cluster": cluster}));
+        self.offer(audit.arg(cluster), [check, ("audit", json!({"alert": false, "clusters": [cluster]}))])
+    }
+
+    /// The command that shows what converge would change, and asks. Nothing offers it with `--yes`, because the changes
+    /// may be others by the time that somebody pastes it. So its event only shows them.
+    pub fn converge(&self) -> Advice {
+        self.offer(ShellCommand::new("etcd-backup converge"), [("converge", json!({"action": "plan"}))])
+    }
+
     /// Offers `accept` for a change that may be a loss. It never has `--yes`.
     pub fn offer_accept(&self, cluster: &ClusterName) -> Advice {
         advice!("If this was on purpose, accept it (see etcd-backup explain on-purpose):")
@@ -186,6 +209,12 @@ impl Shell {
             .command(command(&Self { state: Some(store.clone()), is_local: true, ..self.clone() })),
         )
     }
+}
+
+/// An event as JSON that people can paste between single quotes. Such quotes and control codes are written as escapes.
+fn quotable(event: &Value) -> String {
+    let escaped = |c: char| if c == '\'' || is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
+    event.to_string().chars().map(escaped).collect()
 }
 
 #[cfg(test)]
@@ -217,6 +246,14 @@ mod tests {
         Then wait.
         "#);
         assert_eq!(shell.offer(ShellCommand::new("etcd-backup get"), []).to_string(), "etcd-backup get --region z1");
+    }
+
+    #[test]
+    fn an_event_stays_between_single_quotes() {
+        let event = json!({"kms_key_id": "x'; echo PWNED\n\u{9b}\u{202e}\\'größe"});
+        let text = quotable(&event);
+        assert!(!text.contains('\'') && !text.contains(is_control), "{text:?}");
+        assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), event);
     }
 
     #[test]

@@ -5,9 +5,6 @@
 
 use std::fmt::{self, Display};
 
-use serde_json::{Value, json};
-
-use crate::advice::Advice;
 use crate::format::is_control;
 use crate::ids::{ClusterName, InstanceId, VolumeId};
 
@@ -118,12 +115,6 @@ fn quoted(text: &str) -> String {
     }
 }
 
-/// An event as JSON that people can paste between single quotes. Such quotes and control codes are written as escapes.
-pub(crate) fn quotable(event: &Value) -> String {
-    let escaped = |c: char| if c == '\'' || is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() };
-    event.to_string().chars().map(escaped).collect()
-}
-
 /// Makes commands that work on the same Region and state store as the invocation that offers them.
 #[derive(Clone, Debug, Default)]
 pub struct Shell {
@@ -180,32 +171,9 @@ impl Shell {
         self.aws("autoscaling describe-scaling-activities").words("--max-items 20")
     }
 
-    /// A command for a cluster that is named like its action: `shell.etcd_backup("list", cluster)`.
-    pub fn etcd_backup(&self, action: &'static str, cluster: &ClusterName) -> Advice {
-        let event = json!({"action": action, "cluster": cluster});
-        self.offer(ShellCommand::new("etcd-backup").words(action).arg(cluster), [("restore", event)])
-    }
-
     /// The command `prune`, which has no event.
     pub fn prune(&self, cluster: &ClusterName) -> ShellCommand {
         self.with_place(ShellCommand::new("etcd-backup prune").arg(cluster))
-    }
-
-    /// The command that audits one cluster, or all.
-    pub fn audit(&self, cluster: Option<&ClusterName>) -> Advice {
-        let audit = ShellCommand::new("etcd-backup audit");
-        let Some(cluster) = cluster else {
-            return self.offer(audit, [("audit", json!({"alert": false}))]);
-        };
-        // The function audit alone would repeat the stored check, and so the advice to check again.
-        let check = ("restore", json!({"action": "check", "cluster": cluster}));
-        self.offer(audit.arg(cluster), [check, ("audit", json!({"alert": false, "clusters": [cluster]}))])
-    }
-
-    /// The command that shows what converge would change, and asks. Nothing offers it with `--yes`, because the changes
-    /// may be others by the time that somebody pastes it. So its event only shows them.
-    pub fn converge(&self) -> Advice {
-        self.offer(ShellCommand::new("etcd-backup converge"), [("converge", json!({"action": "plan"}))])
     }
 }
 
@@ -221,13 +189,5 @@ mod tests {
             let bash = std::process::Command::new("bash").args(["-c", &command]).output();
             assert_eq!(bash.unwrap().stdout, value.as_bytes(), "{command}");
         }
-    }
-
-    #[test]
-    fn an_event_stays_between_single_quotes() {
-        let event = json!({"kms_key_id": "x'; echo PWNED\n\u{9b}\u{202e}\\'größe"});
-        let text = quotable(&event);
-        assert!(!text.contains('\'') && !text.contains(is_control), "{text:?}");
-        assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), event);
     }
 }
