@@ -373,6 +373,39 @@ def test_the_snapshots_of_another_policy_that_exists_are_no_runs(aws):
     assert audited(aws).startswith("13/14")
 
 
+def retire_policy(aws, state):
+    """Terraform's policy gets another description, and converge creates its own before the next audit."""
+    [old] = aws.policies
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=old, Description="Retired", State=state)
+    aws.plan_and_converge()
+    assert len(aws.policies) == 2
+
+
+@pytest.mark.parametrize("state", cases(["DISABLED"], ["ENABLED"]))
+def test_a_retired_policy_is_silent_while_its_snapshots_are_there(aws, state):
+    recorded_cluster(aws, is_managed=False)
+    retire_policy(aws, state)
+    assert audited(aws) == "14/14" and warning_days(aws, 15) == 0
+
+
+@pytest.mark.parametrize("state", cases(["DISABLED"], ["ENABLED"]))
+def test_a_retired_policy_hides_no_deleted_snapshots(aws, state):
+    cluster = recorded_cluster(aws, is_managed=False)
+    retire_policy(aws, state)
+    delete_oldest(aws, cluster)
+    assert audited(aws) == audited(aws) == "2/14 retention_wrong"
+    assert "lacks the snapshots of 12 of the last 14 daily runs" in aws.messages[-1]["message"]
+
+
+@pytest.mark.slow
+def test_a_first_deployment_beside_the_snapshots_of_a_retired_policy_is_silent(aws):
+    _, policy = unmanaged_cluster(aws)
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, State="DISABLED")
+    aws.advance(days=3)
+    retire_policy(aws, "DISABLED")
+    assert warning_days(aws, 15) == 0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["Company", "Daily 2 week etcd snapshots"])
 def test_the_untagged_snapshots_of_a_deleted_policy_are_no_runs_and_no_finding(aws, name):

@@ -102,15 +102,22 @@ fn snapshot_times(
     volume: &VolumeId,
     found: &[&Snapshot],
 ) -> Vec<Timestamp> {
-    // The daily runs stay due after a policy is deleted, so its snapshots count. Those from before the runs were due
-    // don't, or a first deployment beside old snapshots would warn of the days in between.
-    let of_deleted_policies = found.iter().filter(|one| {
+    // The daily runs stay due when our policy replaces another, so that one's snapshots count: all if it was deleted,
+    // and otherwise those from before ours was created.
+    // Test: `test_a_retired_policy_is_silent_while_its_snapshots_are_there`.
+    let is_of_earlier_policy = |one: &Snapshot| {
+        let is_before_ours = context.account.policy().is_some_and(|ours| one.started < ours.created);
+        one.tags.get(DLM_POLICY).is_some_and(|id| is_before_ours || !context.account.policies.ids.contains(id))
+    };
+    // Those from before the runs were due don't, or a first deployment beside old snapshots would warn of the days in
+    // between.
+    let of_earlier_policies = found.iter().filter(|one| {
         one.volume_id == *volume
-            && one.tags.get(DLM_POLICY).is_some_and(|id| !context.account.policies.ids.contains(id))
+            && is_of_earlier_policy(one)
             && context.daily_since.is_some_and(|since| *schedule == context.daily && one.started > since)
     });
     let own =
-        chain!(context.taken_of(volume), of_deleted_policies).filter(|one| one.is_usable() && schedule.has_taken(one));
+        chain!(context.taken_of(volume), of_earlier_policies).filter(|one| one.is_usable() && schedule.has_taken(one));
     let counted = own.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
     counted.map(|snapshot| snapshot.started).sorted().collect()
 }
