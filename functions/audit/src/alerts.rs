@@ -8,6 +8,7 @@ use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::Error;
+use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::state_store::{BackupStore, Files};
 use etcd_backup_records::{ALERTS, Records, RecordsError};
 use serde::Deserialize;
@@ -18,6 +19,7 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{FindingKey, Kind, Severity};
 use crate::response::Audit;
+use crate::rules::snapshots::latest_snapshot;
 use crate::rules::{self, Results};
 use crate::{text, unchecked};
 
@@ -139,8 +141,9 @@ fn end_of(context: &Context, results: &Results, incident: &Incident) -> Option<E
         _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
         Some(cluster) => {
             let is_restorable = results.verdicts[name].is_restorable() == Some(true);
-            let has_doubt =
-                !unchecked::of_cluster(context, results, cluster).is_empty() || state_store_may_hide(cluster, incident);
+            let has_doubt = !unchecked::of_cluster(context, results, cluster).is_empty()
+                || state_store_may_hide(cluster, incident)
+                || awaits_snapshot(context, cluster, incident);
             (is_account_ok && is_restorable && cluster.is_running() && !has_critical && !has_doubt)
                 .then_some(End::Resolved)
         }
@@ -164,6 +167,18 @@ fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
     };
     let is_unreadable = matches!(store.files(), Files::Unknown(Some(_)));
     store.errors().any(|error| error.is_transient) || is_unreadable && incident.findings.keys().any(needs_state_store)
+}
+
+/// Whether `snapshot_missing` has paged, and a member of `main` still lacks a snapshot.
+///
+/// A new policy or a restore ends the finding until the next run, even if DLM is dead.
+/// Test: `test_a_new_policy_is_only_resolved_by_its_snapshots`.
+fn awaits_snapshot(context: &Context, cluster: &AuditedCluster, incident: &Incident) -> bool {
+    // A later start time moves the due run back to yesterday, so snapshots from before the missed run would count.
+    let has_new_schedule = context.daily_since >= Some(incident.since);
+    let needed_since = if has_new_schedule { context.due_run.max(incident.since) } else { context.due_run };
+    let lacks_snapshot = |key: &MemberKey| key.is_main() && latest_snapshot(cluster, key) < Some(needed_since);
+    incident.findings.contains_key(&Kind::SnapshotMissing) && cluster.etcd.volumes.keys().any(lacks_snapshot)
 }
 
 /// Whether RESOLVED waits for new backups of kops, because members were removed.
