@@ -398,6 +398,30 @@ def test_a_retired_policy_hides_no_deleted_snapshots(aws, state):
 
 
 @pytest.mark.slow
+def test_the_later_snapshots_of_a_retired_policy_only_count_when_it_is_deleted(aws):
+    cluster = recorded_cluster(aws, is_managed=False)
+    retire_policy(aws, "ENABLED")
+    old, ours = aws.policies.values()
+    aws.advance(days=2)
+    first, _ = ours.snapshots["Daily 2 week etcd snapshots", cluster.volumes["main/a"]]
+    aws.boto("ec2").delete_snapshot(SnapshotId=first)
+    assert audited(aws).startswith("13/14")
+    aws.boto("dlm").delete_lifecycle_policy(PolicyId=old.id)
+    assert audited(aws).startswith("14/14")
+
+
+@pytest.mark.slow
+def test_a_backup_by_hand_from_before_our_policy_is_no_run(aws):
+    cluster = recorded_cluster(aws, is_managed=False)
+    aws.dlm_misses_runs = True
+    at_time(aws, "06:10")
+    aws.invoke("restore", {"action": "backup", "cluster": cluster.name})
+    at_time(aws, "09:00")
+    retire_policy(aws, "DISABLED")
+    assert audited(aws) == "13/14 retention_wrong"
+
+
+@pytest.mark.slow
 def test_a_first_deployment_beside_the_snapshots_of_a_retired_policy_is_silent(aws):
     _, policy = unmanaged_cluster(aws)
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, State="DISABLED")
