@@ -332,6 +332,9 @@ def holders(volumes: dict[str, Any]) -> set[str]:
 
 
 if __name__ == "__main__":
+    # botocore renews the credentials of `aws login` with a client of its own, which doesn't read AWS_REGION.
+    if region := os.environ.get("AWS_REGION"):
+        os.environ["AWS_DEFAULT_REGION"] = region
     # A closed terminal ends the test as Ctrl-C does, with the clean-up.
     for number in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ import boto3
 import pytest
 from botocore.awsrequest import AWSResponse
 from botocore.exceptions import ReadTimeoutError
+from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from moto.core.botocore_stubber import MockRawResponse
 
 import acceptance
@@ -34,6 +37,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = "docs/guides/acceptance.md"
 NAME = "k8s.mycompany.tld"
+LOGIN_SESSION = "arn:aws:iam::123456789012:user/jane"
 STEPS = re.findall(r"^\| (.*?) \|", section(PAGE, "What it tests"), re.MULTILINE)[1:]
 CONVERGE, QUEUE, DRILLS, BACKUP, LOSS, ALERT, RESTORE, CONFIG_MAP, CLEAN_UP = STEPS
 
@@ -211,10 +215,50 @@ def test_each_refusal_changes_nothing(aws, account, capsys, monkeypatch):
     assert not account.leftovers()
 
 
-def test_make_passes_on_the_cluster_and_the_account(aws):
+def refusal_of_make(aws: Aws, environment: dict[str, str]) -> str:
     line = ["make", "--old-file=.venv/installed", "acceptance", f"CLUSTER={NAME}", f"ACCOUNT={aws.account}"]
-    made = subprocess.run(line, cwd=ROOT, env=aws.environment_of("person"), capture_output=True, text=True)
-    assert made.returncode == 2 and f"{NAME} has no etcd volumes in {aws.region}" in made.stderr
+    made = subprocess.run(line, cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert made.returncode == 2 and "Refused, and nothing was changed" in made.stderr, made.stderr
+    return made.stderr
+
+
+def test_make_passes_on_the_cluster_and_the_account(aws):
+    assert f"{NAME} has no etcd volumes in {aws.region}" in refusal_of_make(aws, aws.environment_of("person"))
+
+
+@pytest.fixture
+def login(aws, tmp_path) -> dict[str, str]:
+    """The environment of the page, with a profile of `aws login` that has no Region. The proxy refuses all requests."""
+    (tmp_path / "config").write_text(f"[default]\nlogin_session = {LOGIN_SESSION}\n")
+    return {
+        "PATH": os.environ["PATH"],
+        "HOME": str(tmp_path),
+        "AWS_CONFIG_FILE": str(tmp_path / "config"),
+        "AWS_LOGIN_CACHE_DIRECTORY": str(tmp_path),
+        "AWS_REGION": aws.region,
+        "AWS_MAX_ATTEMPTS": "1",
+        "HTTPS_PROXY": "http://127.0.0.1:9",
+    }
+
+
+def test_a_profile_of_aws_login_without_a_token_is_asked_to_sign_in(aws, login):
+    assert "reauthenticate with 'aws login'" in refusal_of_make(aws, login)
+
+
+def test_the_credentials_of_aws_login_are_renewed_with_only_aws_region(aws, login, tmp_path):
+    """They last for 15 minutes, so this also happens while the cluster is down. Older tokens name no Region."""
+    key = generate_private_key(SECP256R1()).private_bytes(
+        Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
+    )
+    expired = dict.fromkeys(["accessKeyId", "secretAccessKey", "sessionToken", "accountId"], "old")
+    token = {
+        "accessToken": expired | {"expiresAt": "2020-01-01T00:00:00Z"},
+        "refreshToken": "token",
+        "dpopKey": key.decode(),
+        "clientId": "arn:aws:signin:::devtools/same-device",
+    }
+    (tmp_path / f"{sha256(LOGIN_SESSION.encode()).hexdigest()}.json").write_text(json.dumps(token))
+    assert "Failed to connect to proxy" in refusal_of_make(aws, login)
 
 
 def test_a_drifted_policy_ends_the_test_and_stays_as_it_is(aws, account, run):

@@ -485,7 +485,8 @@ def test_a_listing_takes_time_for_what_it_returns(aws):
     aws.cluster(control_plane_nodes=1).back_up_by_velero(snapshots=50, volumes=1)
     aws.listed_item_seconds = 0.5
     caller = aws.environment_of("person")["AWS_ACCESS_KEY_ID"]
-    ec2 = boto3.client("ec2", aws.region, endpoint_url=aws.endpoint, aws_access_key_id=caller, aws_secret_access_key="")
+    keys = {"aws_access_key_id": caller, "aws_secret_access_key": caller}
+    ec2 = boto3.client("ec2", aws.region, endpoint_url=aws.endpoint, **keys)
     for options, seconds in [({}, 25), ({"MaxResults": 10}, 5)]:
         began = aws.now
         ec2.describe_snapshots(**options)
