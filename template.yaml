@@ -739,6 +739,7 @@ Resources:
       AlarmDescription: !Sub |-
         The audit has a new critical finding. Its message says what to do, and so does this command:
         etcd-backup audit --region ${AWS::Region}
+        Or invoke etcd-backup-audit with {"alert":false}
       AlarmActions: [!If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]]
       Namespace: EtcdBackup
       MetricName: NewFindingsCritical

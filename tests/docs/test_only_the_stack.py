@@ -27,6 +27,7 @@ from harness.restore_helpers import (
 )
 from harness.shell import run_bash, section
 from harness.stack import STORE, Stack
+from harness.template import Deployed
 from harness.terraform import create_unmanaged_policy
 
 NAME = "k8s.mycompany.tld"
@@ -96,6 +97,14 @@ def test_the_alerts_event_only_plans_for_a_cluster_that_has_lost_all_volumes(aws
     assert_runs_on(aws, cluster, volumes_of(restore_from(aws, alert(aws))))
 
 
+def test_the_alarms_event_shows_the_finding_and_sends_no_alert(aws, stack, cluster):
+    cluster.lose_volumes()
+    assert stack.run(minutes=30) == [f"CRITICAL: volume missing for {NAME}"]
+    description, sent = Deployed()["FindingsCritical"]["AlarmDescription"], len(aws.messages)
+    assert f"CRITICAL  {NAME}  volume_missing" in send_offered(aws, description, "audit")["text"]
+    assert len(aws.messages) == sent
+
+
 @pytest.mark.parametrize(("command", "stage"), [(APPLY, "done"), ("cancel", "cancelled")])
 def test_a_restore_that_the_command_has_begun_is_resumed_or_cancelled(aws, cluster, command, stage):
     quota = aws.fail("ec2", "CreateVolume", count=99, code="VolumeLimitExceeded", status=400)
@@ -124,6 +133,14 @@ def test_a_rebuilt_cluster_is_only_accepted_after_it_was_shown(aws, stack, clust
     assert shown["outcome"] == "planned"
     assert send_offered(aws, shown["text"], "accept")["outcome"] == "accepted"
     assert send_offered(aws, alert(aws), PLAN)["stage"] == "planned", "the alert has the way back"
+
+
+def test_a_pipeline_accepts_a_deletion_with_the_next_event(aws, stack, cluster):
+    stack.add_cluster("other.mycompany.tld")
+    stack.delete(cluster)
+    [(function, event)] = dict(rows())[f"etcd-backup accept {NAME}"]
+    assert aws.invoke(function, aws.invoke(function, event)["next_event"])["outcome"] == "accepted"
+    assert stack.run(hours=1) == []
 
 
 def test_a_refused_accept_offers_an_event_that_works(aws):
@@ -206,6 +223,14 @@ def test_the_table_has_each_command_of_the_runbooks():
         for name in re.findall(r"(?:^|`)etcd-backup ([a-z]+)[ `\n]", page.read_text(), re.MULTILINE)
     }
     assert {name for name in used if not re.search(f"`(etcd-backup )?{name}[ `]", TABLE)} == set()
+
+
+def test_each_runbook_with_such_a_command_links_to_the_table():
+    with_event = "|".join(command.split()[1] for command, _ in rows())
+    runbooks = {page.name: page.read_text() for page in ROOT.glob("docs/runbooks/*.md")}
+    offering = [name for name, text in runbooks.items() if re.search(rf"etcd-backup ({with_event})\b", text)]
+    link = "](../reference/events.md#the-event-for-each-command)"
+    assert offering and [name for name in offering if link not in runbooks[name]] == []
 
 
 @pytest.mark.slow
