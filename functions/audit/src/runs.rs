@@ -109,16 +109,16 @@ fn snapshot_times(
         let is_before_ours = context.account.policy().is_some_and(|ours| one.started < ours.created);
         one.tags.get(DLM_POLICY).is_some_and(|id| is_before_ours || !context.account.policies.ids.contains(id))
     };
-    // Those from before the runs were due don't, or a first deployment beside old snapshots would warn of the days in
-    // between.
+    // Snapshots from before the runs were due are left out, or a first deployment beside old snapshots would warn of
+    // the days in between.
     let of_earlier_policies = found.iter().filter(|one| {
         one.volume_id == *volume
             && is_of_earlier_policy(one)
             && context.daily_since.is_some_and(|since| *schedule == context.daily && one.started > since)
     });
-    let own =
+    let taken =
         chain!(context.taken_of(volume), of_earlier_policies).filter(|one| one.is_usable() && schedule.has_taken(one));
-    let counted = own.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
+    let counted = taken.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
     counted.map(|snapshot| snapshot.started).sorted().collect()
 }
 
