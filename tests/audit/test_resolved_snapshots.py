@@ -7,6 +7,7 @@ from harness.cases import cases
 from harness.offers import send_offered
 from harness.restore_helpers import ask
 from harness.stack import Stack
+from harness.terraform import create_unmanaged_policy
 
 NAME = "k8s.mycompany.tld"
 PAGE = f"CRITICAL: snapshot missing for {NAME}"
@@ -80,6 +81,23 @@ def test_another_start_time_resolves_nothing(aws, start_time, is_replaced):
     aws.plan_and_converge()
     assert resolved(stack, hours=1) == [] and stack.audits[-1]["worst"] != "critical"
     aws.dlm_misses_runs = False
+    assert resolved(stack, hours=3) == [RESOLVED]
+
+
+@pytest.mark.slow
+def test_a_schedule_that_the_audit_no_longer_knows_resolves_nothing(aws):
+    """The audit then takes the schedule of the settings, whose run of 06:00 has its snapshot."""
+    policy = create_unmanaged_policy(aws, CreateRule={"Interval": 12, "IntervalUnit": "HOURS", "Times": ["06:00"]})
+    stack = Stack(aws)
+    stack.add_cluster()
+    aws.advance(hours=52)
+    aws.dlm_misses_runs = True
+    aws.advance(hours=7, minutes=30)
+    assert PAGE in stack.run(hours=1)
+    aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, Description="Retired")
+    assert resolved(stack, hours=1) == []
+    aws.dlm_misses_runs = False
+    aws.advance(hours=8)
     assert resolved(stack, hours=3) == [RESOLVED]
 
 

@@ -176,8 +176,8 @@ fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
 fn awaits_snapshot(context: &Context, cluster: &AuditedCluster, incident: &Incident) -> bool {
     // A later time of day in the schedule makes yesterday's run the due one. Snapshots from before the missed run must
     // not count for it. Test: `test_another_start_time_resolves_nothing`.
-    let has_new_schedule = context.daily_since >= Some(incident.since);
-    let needed_since = if has_new_schedule { context.due_run.max(incident.since) } else { context.due_run };
+    let may_be_rescheduled = context.daily_since.is_none_or(|since| since >= incident.since);
+    let needed_since = if may_be_rescheduled { context.due_run.max(incident.since) } else { context.due_run };
     let lacks_snapshot =
         |key: &MemberKey| key.is_main() && latest_snapshot(cluster, key).is_none_or(|at| at < needed_since);
     incident.findings.contains_key(&Kind::SnapshotMissing) && cluster.etcd.volumes.keys().any(lacks_snapshot)
