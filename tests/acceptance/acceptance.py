@@ -34,6 +34,9 @@ ERRORS = (Failure, BotoCoreError, ClientError, OSError)
 
 
 def main(cluster: str, account: str) -> int:
+    # botocore doesn't read AWS_REGION. An argument wouldn't reach the client that renews credentials of `aws login`.
+    if region := os.environ.get("AWS_REGION"):
+        os.environ["AWS_DEFAULT_REGION"] = region
     try:
         test = Acceptance(cluster, account)
         ask(cluster, account)
@@ -305,7 +308,7 @@ def retry(attempt: Callable[[], Any], minutes: int) -> Any:
 
 
 def client(service: str, config: Config | None = None) -> Any:
-    return boto3.client(service, region_name=os.environ.get("AWS_REGION") or None, config=config)
+    return boto3.client(service, config=config)
 
 
 def invoke(function: str, **event: Any) -> Any:
@@ -332,9 +335,6 @@ def holders(volumes: dict[str, Any]) -> set[str]:
 
 
 if __name__ == "__main__":
-    # botocore renews the credentials of `aws login` with a client of its own, which doesn't read AWS_REGION.
-    if region := os.environ.get("AWS_REGION"):
-        os.environ["AWS_DEFAULT_REGION"] = region
     # A closed terminal ends the test as Ctrl-C does, with the clean-up.
     for number in (signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)

@@ -6,7 +6,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
 from harness.offers import send_offered
 from harness.restore_helpers import ask
-from harness.stack import Stack
+from harness.stack import Stack, delete_policy
 from harness.terraform import create_unmanaged_policy
 
 NAME = "k8s.mycompany.tld"
@@ -31,10 +31,6 @@ def paged(aws, working_hours=36, **options):
     assert stack.run(minutes=30) == [PAGE]
     stack.run(minutes=15)
     return stack, cluster
-
-
-def delete_policy(aws):
-    aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
 
 
 def replace_policy(aws):

@@ -10,6 +10,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
 from harness.invariants import invoke_offered
 from harness.restore_helpers import calls_of
+from harness.stack import delete_policy
 from harness.terraform import create_unmanaged_policy
 
 
@@ -185,10 +186,6 @@ def change_daily(aws, *others, **fields):
     daily, *rest = policy.details["Schedules"]
     details = policy.details | {"Schedules": [daily | fields, *rest, *others]}
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
-
-
-def delete_policy(aws):
-    aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
 
 
 def at_time(aws, time):

@@ -79,6 +79,10 @@ class Stack:
         return self.audits[-1]["text"]
 
 
+def delete_policy(aws: Aws) -> None:
+    aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
+
+
 def metric(aws: Aws, name: str, **dimensions: str) -> list[float]:
     """The values that the latest process of the audit has written to a metric."""
     return [
