@@ -320,11 +320,11 @@ Resources:
             - Effect: Allow
               Action: dynamodb:Scan
               Resource: !GetAtt Restores.Arn
-            # The record of the alerts. The function may write no other, because restores trust the table.
+            # The audit's own records. The function may write no others, because restores trust the table.
             - Effect: Allow
               Action: [dynamodb:GetItem, dynamodb:PutItem]
               Resource: !GetAtt Restores.Arn
-              Condition: {'ForAllValues:StringEquals': {dynamodb:LeadingKeys: [/alerts]}}
+              Condition: {'ForAllValues:StringLike': {dynamodb:LeadingKeys: ['*/alerts']}}
             # The function compares the files that a cluster needs with their replicas, by names, sizes and times.
             - !If
               - HasStateStore

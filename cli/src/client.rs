@@ -214,19 +214,24 @@ impl<'a> Client<'a> {
 
     /// The stack's accepted cluster, for work that is done here. If it can't be had, this only warns.
     pub async fn accepted_in_stack(&self, cluster: &ClusterName) -> Option<Accepted> {
+        self.accepted_in(&self.list_in_stack(cluster).await)
+    }
+
+    pub fn accepted_in(&self, list: &StackList) -> Option<Accepted> {
+        list.record("accepted").unwrap_or_else(|why| {
+            self.ui.warning(&format!("A loss of more than 7 days ago may go unseen without the stack's record: {why}"));
+            None
+        })
+    }
+
+    pub async fn list_in_stack(&self, cluster: &ClusterName) -> StackList {
         let list = json!(Event::new(Action::List, cluster));
-        let why = match timeout(ANSWERED_WITHIN, self.invoke(Function::Restore, &list)).await {
-            Ok(Ok(list)) => match serde_json::from_str::<Result<Accepted, String>>(list?["accepted"].as_str()?) {
-                Ok(Ok(accepted)) => return Some(accepted),
-                Ok(Err(why)) => Advice::from(why),
-                Err(_) => "It has another version than this command.".into(),
-            },
-            Ok(Err(failure)) if failure.is(ErrorKind::ClusterNotFound) => return None,
-            Ok(Err(failure)) => failure.message.beginning(),
-            Err(_) => "It hasn't answered.".into(),
-        };
-        self.ui.warning(&format!("A loss of more than 7 days ago may go unseen without the stack's record: {why}"));
-        None
+        StackList(match timeout(ANSWERED_WITHIN, self.invoke(Function::Restore, &list)).await {
+            Ok(Ok(list)) => Ok(list.unwrap_or_default()),
+            Ok(Err(failure)) if failure.is(ErrorKind::ClusterNotFound) => Ok(Value::Null),
+            Ok(Err(failure)) => Err(failure.message.beginning()),
+            Err(_) => Err("It hasn't answered.".into()),
+        })
     }
 
     /// Sends an event for a status to the stack. `None` if there is no stack.
@@ -375,6 +380,19 @@ impl<'a> Client<'a> {
         let settings =
             Settings { records: Some(RecordsPlace::File(file)), state_stores, replica, ..Settings::read(&|_| None)? };
         Ok(Local { settings, identity })
+    }
+}
+
+/// The stack's response to `list`. It has the records that the command needs, which can't read the stack's table.
+pub struct StackList(Result<Value, Advice>);
+
+impl StackList {
+    /// The record in a field. `None` if there is no stack, or if it has no such record.
+    pub fn record<T: DeserializeOwned>(&self, field: &str) -> Result<Option<T>, Advice> {
+        let Some(json) = self.0.as_ref().map_err(Advice::clone)?[field].as_str() else { return Ok(None) };
+        let record: Result<T, String> =
+            serde_json::from_str(json).map_err(|_| "It has another version than this command.")?;
+        Ok(Some(record?))
     }
 }
 

@@ -84,9 +84,9 @@ impl From<AwsError> for Failure {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         let kind = match error {
-            ReadError::Unreadable(_) | ReadError::Unsupported(_) => ErrorKind::FileError,
+            ReadError::Unreadable(_) | ReadError::Unsupported(_) | ReadError::Protokube => ErrorKind::FileError,
             ReadError::DiskFull => ErrorKind::DiskTooSmall,
-            ReadError::Damaged(_) => ErrorKind::BackupDamaged,
+            ReadError::Damaged(_) | ReadError::NoKubernetes => ErrorKind::BackupDamaged,
         };
         Self::new(kind, error.to_string())
     }

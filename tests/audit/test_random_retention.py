@@ -100,7 +100,9 @@ class World:
         for severity, kind in sent:
             if kind == "retention_wrong":
                 is_gap = severity == "WARNING" and aws.now < self.dead_at + timedelta(hours=50)
-                self.check(was_deleted or is_gap, "a false retention_wrong")
+                # While DLM takes no new ones, the snapshots that are left become fewer.
+                has_few_left = severity == "CRITICAL" and self.deleted_at > self.last_at(DAILY) - timedelta(hours=1)
+                self.check(was_deleted or is_gap or has_few_left, "a false retention_wrong")
             elif kind == "snapshot_missing":
                 # Two changes in a row can cost so many runs that the 48 hours are over.
                 is_true = was_dead or self.deleted_at > datetime.min or aws.now > self.last_at() + timedelta(hours=48)
@@ -114,9 +116,11 @@ class World:
             self.is_paged = False
         return sent
 
-    def last_at(self):
+    def last_at(self, schedule=None):
         """The time of DLM's last snapshot of main that exists."""
-        existing = (one for id, one in self.taken.items() if id in self.aws.ec2.snapshots)
+        existing = (
+            one for id, one in self.taken.items() if id in self.aws.ec2.snapshots and schedule in (None, one[0])
+        )
         return max((at for _, member, at, *_ in existing if "main" in member), default=self.began_at)
 
     def check(self, condition, what):

@@ -49,7 +49,7 @@ def test_a_new_policy_is_only_resolved_by_its_snapshots(aws, hourly, idle_hours)
     delete_policy(aws)
     assert stack.run(minutes=45) == ["CRITICAL: policy missing"]
     assert resolved(stack, minutes=75) == ["RESOLVED: policy missing"]
-    assert stack.audits[-1]["worst"] != "critical"
+    assert stack.audits[-1]["worst"] == "critical"
 
     aws.dlm_misses_runs = False
     aws.advance(hours=idle_hours)
@@ -57,12 +57,12 @@ def test_a_new_policy_is_only_resolved_by_its_snapshots(aws, hourly, idle_hours)
 
 
 @pytest.mark.slow
-def test_if_the_new_policy_is_dead_too_the_next_run_pages(aws):
+def test_if_the_new_policy_is_dead_too_the_finding_stays_open(aws):
     stack, _ = paged(aws)
     replace_policy(aws)
     assert resolved(stack, hours=1) == []
     aws.advance(hours=22)
-    assert stack.run(minutes=45) == [PAGE]
+    assert stack.run(minutes=45) == [] and stack.text.startswith("CRITICAL: snapshot missing")
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def test_another_start_time_resolves_nothing(aws, start_time, is_replaced):
     if is_replaced:
         delete_policy(aws)
     aws.plan_and_converge()
-    assert resolved(stack, hours=1) == [] and stack.audits[-1]["worst"] != "critical"
+    assert resolved(stack, hours=1) == [] and stack.audits[-1]["worst"] == "critical"
     aws.dlm_misses_runs = False
     assert resolved(stack, hours=3) == [RESOLVED]
 
@@ -110,7 +110,7 @@ def test_a_snapshot_since_the_page_is_not_enough_if_another_run_is_due(aws):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [True, False])
-def test_a_cluster_that_has_never_had_a_snapshot_is_resolved_by_the_offered_backup(aws, is_replaced):
+def test_a_cluster_that_has_never_had_a_snapshot_is_resolved_by_the_first_of_dlm(aws, is_replaced):
     stack, _ = paged(aws, working_hours=0)
     alert = aws.messages[-1]["message"]
     assert "It has none at all" in alert
@@ -120,6 +120,8 @@ def test_a_cluster_that_has_never_had_a_snapshot_is_resolved_by_the_offered_back
     aws.invoke("converge", SCHEDULED_EVENT)
     assert resolved(stack, hours=1) == []
     send_offered(aws, alert, "backup")
+    assert resolved(stack, hours=1) == []
+    aws.dlm_misses_runs = False
     assert resolved(stack, hours=2) == [RESOLVED]
 
 

@@ -1,8 +1,6 @@
 """Tests the findings about retention, about a full policy, and about snapshots that DLM doesn't delete."""
 
-import json
 import re
-from datetime import datetime
 
 import pytest
 
@@ -10,7 +8,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
 from harness.invariants import invoke_offered
 from harness.restore_helpers import calls_of
-from harness.stack import delete_policy
+from harness.stack import at_time, delete_policy
 from harness.terraform import create_unmanaged_policy
 
 
@@ -86,7 +84,7 @@ def test_deleted_snapshots_are_told_around_an_adoption_and_a_repair(aws, when):
     assert audited(aws) == "14/14 policy_unmanaged"
     if when == "before":
         delete_oldest(aws, cluster)
-        assert audited(aws) == "2/14 policy_unmanaged retention_wrong"
+        assert audited(aws) == "2/14 retention_wrong policy_unmanaged"
     adopt(aws, policy)
     if when == "after":
         assert audited(aws) == "14/14"
@@ -95,12 +93,12 @@ def test_deleted_snapshots_are_told_around_an_adoption_and_a_repair(aws, when):
     assert "lacks the snapshots of 12 of the last 14 daily runs" in aws.messages[-1]["message"]
 
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, State="DISABLED")
-    assert audited(aws) == "2/14 policy_missing"
+    assert audited(aws) == "2/14 policy_missing retention_wrong"
     aws.invoke("converge", SCHEDULED_EVENT)
     assert audited(aws) == "2/14 retention_wrong"
 
 
-def test_only_the_audit_of_changes_records_the_daily_schedule(aws):
+def test_only_the_audit_of_changes_records_the_ledger(aws):
     cluster, policy = unmanaged_cluster(aws)
     delete_oldest(aws, cluster)
     assert audited(aws, True) == audited(aws, False) == "2/14 policy_unmanaged retention_wrong"
@@ -108,15 +106,14 @@ def test_only_the_audit_of_changes_records_the_daily_schedule(aws):
     assert audited(aws) == "2/2"
 
 
-def test_the_daily_schedule_stays_recorded_if_a_call_fails(aws):
+def test_the_ledger_stays_if_a_call_fails(aws):
     cluster, policy = unmanaged_cluster(aws)
     audited(aws)
     adopt(aws, policy)
     delete_oldest(aws, cluster)
     for service, operation, count, meanwhile in [
-        ("dlm", "GetLifecyclePolicies", 1, "policy_unmanaged"),
+        ("dlm", "GetLifecyclePolicies", 1, "2/14 retention_wrong policy_unmanaged"),
         ("dynamodb", "GetItem", 1, "2/2"),
-        ("dynamodb", "GetItem", 2, "2/2"),
     ]:
         aws.fail(service, operation, count=count, code="AccessDeniedException", status=403)
         assert (audited(aws), audited(aws)) == (meanwhile, "2/14 retention_wrong")
@@ -159,12 +156,12 @@ def test_a_new_count_hides_no_deleted_snapshots(aws, is_managed, count, due):
     assert f"lacks the snapshots of {due - 2} of the last {due} daily runs" in aws.messages[-1]["message"]
 
 
-def test_after_a_raise_a_warning_stands_until_its_runs_leave_the_new_retention(aws):
+def test_a_raise_does_not_make_a_warning_last_longer(aws):
     delete_oldest(aws, recorded_cluster(aws, is_managed=True))
     assert audited(aws) == "2/14 retention_wrong"
     set_count(aws, 16)
     assert audited(aws, False) == audited(aws) == "2/14 retention_wrong"
-    assert found_after(aws, days=13) == ["retention_wrong"]
+    assert found_after(aws, days=11) == ["retention_wrong"]
     assert found_after(aws, days=1) == []
 
 
@@ -188,10 +185,6 @@ def change_daily(aws, *others, **fields):
     aws.boto("dlm").update_lifecycle_policy(PolicyId=policy.id, PolicyDetails=details)
 
 
-def at_time(aws, time):
-    aws.advance(seconds=(datetime.strptime(time, "%H:%M") - aws.now).seconds)
-
-
 def marked_gaps(aws):
     return aws.invoke("audit", {"widgetContext": {}}).count("UTC: snapshot missing")
 
@@ -212,7 +205,7 @@ def test_a_stray_count_hides_no_deleted_snapshots(aws, is_seen):
     cluster = recorded_cluster(aws, is_managed=True)
     at_time(aws, "05:35")
     change_daily(aws, RetainRule={"Count": 3})
-    assert not is_seen or audited(aws) == "3/3"
+    assert not is_seen or audited(aws) == "14/14"
     at_time(aws, "06:30")
     aws.invoke("converge", SCHEDULED_EVENT)
     assert audited(aws) == audited(aws) == "3/14 retention_wrong"
@@ -227,7 +220,7 @@ def test_a_new_policy_hides_no_deleted_snapshots(aws, is_seen):
     delete_policy(aws)
     for id in [id for member in cluster.volumes for id in daily_snapshots(aws, cluster, member)[:-1]]:
         aws.boto("ec2").delete_snapshot(SnapshotId=id)
-    assert not is_seen or audited(aws) == "policy_missing"
+    assert not is_seen or audited(aws) == "1/14 policy_missing retention_wrong"
     aws.invoke("converge", SCHEDULED_EVENT)
     assert audited(aws) == audited(aws) == "1/14 retention_wrong"
     assert "lacks the snapshots of 13 of the last 14 daily runs" in aws.messages[-1]["message"]
@@ -255,15 +248,17 @@ def test_the_schedules_of_the_stack_tell_what_a_change_has_cost(aws, stack, is_s
         aws.advance(minutes=45)
     aws.invoke("converge", SCHEDULED_EVENT)
     told = [subject for subject in stack.run(hours=2) if "retention" in subject]
-    assert f" {cell} " in stack.text and stack.text.startswith("OK" if change == "policy" else "WARNING")
-    assert told[:1] == ([] if change == "policy" else [f"WARNING: retention wrong for {cluster.name}"])
+    # Only an audit that has seen the snapshots knows that they were deleted, and not just missed.
+    severity = "CRITICAL" if is_seen and change == "count" else "WARNING"
+    assert f" {cell} " in stack.text and stack.text.startswith("OK" if change == "policy" else severity)
+    assert told[:1] == ([] if change == "policy" else [f"{severity}: retention wrong for {cluster.name}"])
 
 
-def test_the_runs_without_a_policy_are_only_counted_when_there_is_one_again(aws):
+def test_the_runs_without_a_policy_are_only_a_finding_when_there_is_one_again(aws):
     recorded_cluster(aws, is_managed=True)
     delete_policy(aws)
     aws.advance(days=2)
-    assert not re.match(r"\d", audited(aws))
+    assert audited(aws) == "12/14 policy_missing not_restorable"
     aws.invoke("converge", SCHEDULED_EVENT)
     assert audited(aws).startswith("12/14") and "retention_wrong" in audited(aws)
 
@@ -334,12 +329,12 @@ def test_after_a_deleted_policy_no_run_is_due_while_the_cluster_is_lost(aws):
 
 
 @pytest.mark.slow
-def test_the_hourly_runs_of_a_deleted_policy_are_not_counted(aws):
+def test_the_hourly_runs_of_a_deleted_policy_still_count(aws):
     managed_cluster(aws)
     assert warning_days(aws, 2) == 0
     delete_policy(aws)
     aws.invoke("converge", SCHEDULED_EVENT)
-    assert "0 of the 0 hourly runs" in aws.invoke("audit", {"widgetContext": {}})
+    assert "24 of the 24 hourly runs" in aws.invoke("audit", {"widgetContext": {}})
 
 
 @pytest.mark.slow
@@ -395,7 +390,7 @@ def test_a_retired_policy_hides_no_deleted_snapshots(aws, state):
 
 
 @pytest.mark.slow
-def test_the_later_snapshots_of_a_retired_policy_only_count_when_it_is_deleted(aws):
+def test_the_later_snapshots_of_a_retired_policy_do_not_count(aws):
     cluster = recorded_cluster(aws, is_managed=False)
     retire_policy(aws, "ENABLED")
     old, ours = aws.policies.values()
@@ -404,7 +399,7 @@ def test_the_later_snapshots_of_a_retired_policy_only_count_when_it_is_deleted(a
     aws.boto("ec2").delete_snapshot(SnapshotId=first)
     assert audited(aws).startswith("13/14")
     aws.boto("dlm").delete_lifecycle_policy(PolicyId=old.id)
-    assert audited(aws).startswith("14/14")
+    assert audited(aws).startswith("13/14")
 
 
 @pytest.mark.slow
@@ -442,22 +437,6 @@ def test_the_untagged_snapshots_of_a_deleted_policy_are_no_runs_and_no_finding(a
     yesterday = ours.snapshots["Daily 2 week etcd snapshots", cluster.volumes["main/a"]][-2]
     aws.boto("ec2").delete_snapshot(SnapshotId=yesterday)
     assert audited(aws) == "13/14 retention_wrong"
-
-
-@pytest.mark.slow
-def test_a_record_with_the_id_of_the_policy_is_still_used(aws):
-    cluster = recorded_cluster(aws, is_managed=True)
-    table, [policy] = aws.boto("dynamodb"), aws.policies
-    [item] = [item for item in table.scan(TableName="restores")["Items"] if '"daily"' in str(item)]
-    stored = json.dumps(item).replace('\\"interval_hours', f'\\"policy_id\\":\\"{policy}\\",\\"interval_hours')
-    assert policy in stored
-    table.put_item(TableName="restores", Item=json.loads(stored))
-    change_daily(aws)
-    assert audited(aws) == "14/14" and warning_days(aws, 15) == 0
-    table.put_item(TableName="restores", Item=json.loads(stored))
-    change_daily(aws)
-    delete_oldest(aws, cluster)
-    assert audited(aws).startswith("2/14")
 
 
 def test_a_raised_age_is_silent_although_older_snapshots_still_expire(aws):

@@ -83,6 +83,21 @@ def delete_policy(aws: Aws) -> None:
     aws.boto("dlm").delete_lifecycle_policy(PolicyId=next(iter(aws.policies)))
 
 
+def at_time(aws: Aws, time: str) -> None:
+    """Lets time pass until the clock next shows a time such as `06:00`."""
+    aws.advance(seconds=((datetime.strptime(time, "%H:%M") - aws.now) % timedelta(days=1)).total_seconds())
+
+
+def snapshots_of_dlm(aws: Aws, schedule: str = "") -> list[Any]:
+    """The snapshots of etcd volumes from the schedules whose name begins like this, oldest first."""
+
+    def is_wanted(tags: dict[str, str]) -> bool:
+        name = tags.get("aws:dlm:lifecycle-schedule-name")
+        return name is not None and name.startswith(schedule) and ".etcd-" in tags.get("Name", "")
+
+    return [snapshot for id, snapshot in aws.ec2.snapshots.items() if is_wanted(aws.ec2.tags[id])]
+
+
 def metric(aws: Aws, name: str, **dimensions: str) -> list[float]:
     """The values that the latest process of the audit has written to a metric."""
     return [

@@ -144,7 +144,16 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
 
     let mut catalog = Catalog::new(aws, client.settings().await?, cluster).await.map_err(failure)?;
     let has_unfinished_restore = has_unfinished_restore(cluster, client).await?;
-    catalog.backups.accepted = client.accepted_in_stack(cluster).await.or(catalog.backups.accepted);
+    let of_stack = client.list_in_stack(cluster).await;
+    catalog.backups.accepted = client.accepted_in(&of_stack).or(catalog.backups.accepted);
+    let promised = match of_stack.record("promised") {
+        Err(why) if request.keeps_promises() && !shell.is_local => {
+            let message =
+                advice!("Nothing of {cluster} is deleted, because the stack can't say which snapshots must stay:");
+            return Err(Failure::new(ErrorKind::AwsError, message.then(why)));
+        }
+        promised => promised.ok().flatten().unwrap_or_default(),
+    };
     let policies = dlm::policies(aws).await?;
     // The catalog needn't have the snapshots of root volumes, nor the written ones.
     let mut snapshots = ec2::control_plane_snapshots(aws, cluster).await?;
@@ -171,6 +180,7 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
             volumes: &volumes,
             snapshots: &snapshots,
             locks: &locks,
+            promised: &promised,
         };
         match (decide(request, &facts), &chosen) {
             (Decision::Read(backup), _) => drop(catalog.metadata(&backup).await.map_err(failure)?),

@@ -1,6 +1,6 @@
 //! Reads everything that the audit looks at. The whole account is listed at once, however many clusters it has.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use etcd_backup_aws::control_plane::{self, ControlPlane};
 use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
@@ -11,19 +11,20 @@ use etcd_backup_core::cluster::tags::{
     DLM_POLICY, ETCD, Membership, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner,
 };
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
-use etcd_backup_core::dlm::{DuplicateTag, INTERVALS_HOURS, NEXT_RUN_WITHIN, SnapshotSchedule, read_time};
+use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
+use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
-use etcd_backup_records::{ALERTS, Records, RecordsError, Remembered};
+use etcd_backup_records::{Records, RecordsError, Remembered};
 use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::changes::{DailySchedule, History};
+use crate::memory::Memory;
 use crate::replica::Replica;
 
 /// A deleted cluster is audited for this time after its last backup or check, so that the finding outlasts a long
@@ -59,8 +60,12 @@ pub struct Account {
     pub records: BTreeMap<ClusterName, Remembered>,
     /// Why the records are unknown.
     pub records_failure: Option<AwsError>,
-    /// From the record of the alerts, if that can be read.
-    pub recorded_daily: Option<DailySchedule>,
+    /// What earlier audits have noted.
+    pub memory: Memory,
+    /// Why that is unknown.
+    pub memory_failure: Option<RecordsError>,
+    /// Why it is unknown whether the promised snapshots that EC2 hasn't listed are gone.
+    pub absences_failure: Option<AwsError>,
     pub state_stores: BTreeMap<ClusterName, StateStore>,
     /// Only for the clusters whose state store has one in the setting `Replica`.
     pub replicas: BTreeMap<ClusterName, Result<Replica, AwsError>>,
@@ -129,18 +134,23 @@ fn is_sign_of_cluster(volume: &Volume) -> bool {
 }
 
 impl Account {
-    /// Reads the account for an audit of the `named` clusters, or of all.
+    /// Reads the account for an audit of the `named` clusters, or of all. The ledgers only count for the present.
     pub async fn read(
         aws: &Aws,
         settings: &Settings,
         named: &BTreeSet<ClusterName>,
         now: Timestamp,
+        is_present: bool,
     ) -> Result<Self, Error> {
-        let mut account = Self::list(aws, settings).await?;
+        let mut account = Self::list(aws, settings, now).await?;
+        if !is_present {
+            account.memory = Memory::default();
+        }
         account.dlm_stop = account.lasting_stop(now);
         if !named.is_empty() {
             account.retain_clusters(named);
         }
+        account.absences_failure = account.add_unlisted_snapshots(aws, now).await.err();
         let mut clusters = account.clusters(now);
         clusters.retain(|name, listed| !listed.is_off() && (listed.exists(now) || named.contains(name)));
         let incomplete = clusters.iter().filter(|(_, listed)| listed.lacks_volume()).map(|(name, _)| name);
@@ -168,8 +178,19 @@ impl Account {
         Ok(account)
     }
 
+    /// Asks for the promised snapshots that the listing lacks by their ids, because AWS doesn't promise a complete one.
+    async fn add_unlisted_snapshots(&mut self, aws: &Aws, now: Timestamp) -> Result<(), AwsError> {
+        let listed = HashSet::<_>::from_iter(self.snapshots.iter().map(|snapshot| &snapshot.id));
+        let is_audited = |name: &ClusterName| self.named.is_empty() || self.named.contains(name);
+        let audited = self.memory.all().filter(|(name, _)| name.as_ref().is_some_and(is_audited));
+        let promised = audited.flat_map(|(_, notes)| notes.ledger.promised(now)).map(|(id, _)| id);
+        let unlisted = promised.filter(|id| !listed.contains(id)).cloned().collect_vec();
+        self.snapshots.extend(ec2::snapshots_by_id(aws, &unlisted).await?);
+        Ok(())
+    }
+
     /// Reads what isn't about a single cluster.
-    async fn list(aws: &Aws, settings: &Settings) -> Result<Self, Error> {
+    async fn list(aws: &Aws, settings: &Settings, now: Timestamp) -> Result<Self, Error> {
         let etcd = format!("{ETCD}*");
         // Without the policies, everything else can still be checked.
         let policies = dlm::policies(aws).await;
@@ -182,17 +203,18 @@ impl Account {
         );
         // A snapshot may have lost its etcd tag, but nobody can remove the tags of DLM.
         let snapshots = ec2::has_tag_key([&etcd, DLM_POLICY]);
-        let (volumes, snapshots, locks, with_control_plane, records, alerts) = tokio::join!(
+        let table = Records::new(aws, settings);
+        let (volumes, snapshots, locks, with_control_plane, records, memory) = tokio::join!(
             ec2::volumes(aws, volumes),
             ec2::snapshots(aws, snapshots, Some(ec2::PAGE_SIZE)),
             locks::all(aws),
             control_plane::clusters(aws),
-            Records::new(aws, settings).all(),
-            Records::new(aws, settings).read::<History>(ALERTS),
+            table.all_with_alerts(),
+            Memory::read(table),
         );
         // A loss must also be told while the table can't be read.
-        let (records, records_failure) = match records {
-            Err(RecordsError::Aws(error)) => (BTreeMap::new(), Some(error)),
+        let ((records, alerts), records_failure) = match records {
+            Err(RecordsError::Aws(error)) => (Default::default(), Some(error)),
             records => (records?, None),
         };
         let mut account = Self {
@@ -205,9 +227,16 @@ impl Account {
             with_control_plane: with_control_plane?,
             records,
             records_failure,
-            recorded_daily: alerts.ok().and_then(|mut record| record.entries.pop()?.daily),
             ..Self::default()
         };
+        let alerts = match account.records_failure {
+            Some(_) if memory.is_ok() => Memory::read_each(table, account.clusters(now).into_keys().collect()).await,
+            _ => Ok(alerts),
+        };
+        match memory.and_then(|memory| Ok(memory.with_clusters(alerts?))) {
+            Ok(memory) => account.memory = memory,
+            Err(error) => account.memory_failure = Some(error),
+        }
         if let Some(policy) = account.working_policy() {
             let has_untargeted_volume = account.etcd_volumes().any(|volume| !policy.targets(&volume.tags));
             account.duplicate_tags = dlm::duplicate_tags(&policy.details, &account.volumes);
@@ -301,72 +330,6 @@ impl Account {
 
     pub fn etcd_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.iter().filter(|volume| has_etcd_tag(&volume.tags))
-    }
-
-    /// A schedule of the settings as it is in the DLM policy.
-    ///
-    /// If it keeps snapshots by age, its count is that of the runs that can't have expired. The settings limit that
-    /// count, or one missed run under an age of a year would warn for a year.
-    pub fn actual(&self, schedule: &SnapshotSchedule) -> Option<SnapshotSchedule> {
-        let policy = self.policy()?;
-        let found = dlm::our_schedule(policy.details.schedules(), schedule.name)?;
-        let rule = found.create_rule()?;
-        let interval_hours = rule.interval().filter(|hours| INTERVALS_HOURS.contains(hours))?;
-        let unexpired = policy.retention(schedule.name).unwrap_or_default().as_hours() / i64::from(interval_hours) - 1;
-        let count_by_age = unexpired.clamp(0, schedule.retain_count.into()) as i32;
-        Some(SnapshotSchedule {
-            name: schedule.name,
-            interval_hours,
-            start_time: read_time(rule.times().first()?)?,
-            retain_count: found.retain_rule()?.count().unwrap_or(count_by_age),
-        })
-    }
-
-    /// The policy's daily schedule, and since when its runs are due.
-    ///
-    /// That is the recorded time if the values are the same, even in another policy. Otherwise it is the policy's last
-    /// change. But if only the count is new, and the interval is 24 hours, the runs whose snapshots DLM still had at
-    /// that change stay due. A count that converge will set back is no change. `None` if a changed policy isn't enabled.
-    pub fn daily_schedule(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
-        // While another policy takes the snapshots instead, ours owes no runs.
-        let policy = self.policy().filter(|_| self.other_policy().is_none())?;
-        let schedule = self.actual(&settings.daily)?;
-        let actual = DailySchedule {
-            interval_hours: schedule.interval_hours,
-            start_time: schedule.start_time,
-            retention: policy.retention(schedule.name),
-            target_tags: dlm::pairs(policy.details.target_tags()),
-            since: policy.modified,
-        };
-        let is_same_except_retention = |other: &DailySchedule| {
-            actual == DailySchedule { retention: actual.retention, since: actual.since, ..other.clone() }
-        };
-        // After a new age, older snapshots still expire at their old age, and would count as deleted.
-        // Test: `test_a_raised_age_is_silent_although_older_snapshots_still_expire`.
-        let has_count = dlm::our_schedule(policy.details.schedules(), schedule.name)?.retain_rule()?.count().is_some();
-        // A shorter interval may skip a run at the change, which would warn for the whole retention.
-        // Test: `test_a_new_count_is_silent_if_a_short_interval_skips_a_run`.
-        let is_once_a_day = schedule.interval_hours == 24;
-        // converge sets such a count back, and the snapshots that DLM has deleted meanwhile are then missing. Before an
-        // adoption, a low count is intended. Test: `test_a_stray_count_hides_no_deleted_snapshots`.
-        let is_stray = has_count && policy.is_adopted() && schedule.retain_count < settings.daily.retain_count;
-        let since = match recorded.filter(is_same_except_retention) {
-            Some(recorded) if recorded.retention == actual.retention => return Some(recorded),
-            Some(recorded) if recorded.retention > actual.retention && is_stray => return Some(recorded),
-            Some(DailySchedule { since, retention: Some(old_retention), .. }) if has_count && is_once_a_day => {
-                since.max(policy.modified - old_retention)
-            }
-            _ => policy.modified,
-        };
-        (policy.state == ENABLED).then_some(DailySchedule { since, ..actual })
-    }
-
-    /// What to record of the daily schedule.
-    ///
-    /// The record stays while no policy is known to work. Otherwise a new policy would hide deleted snapshots.
-    pub fn daily_to_record(&self, recorded: Option<DailySchedule>, settings: &Settings) -> Option<DailySchedule> {
-        let stays = self.dlm_failure.is_some() || self.is_dlm_stopped();
-        self.daily_schedule(recorded.clone(), settings).or(recorded.filter(|_| stays))
     }
 }
 

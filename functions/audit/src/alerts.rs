@@ -1,25 +1,25 @@
 //! Sends the alerts. [`crate::changes`] decides what is news.
 //!
-//! The messages are published before the record is saved. So one may come twice, but is never lost.
+//! The messages are published before the records are saved. So one may come twice, but is never lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::function::Invocation;
+use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::Error;
-use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::state_store::{BackupStore, Files};
-use etcd_backup_records::{ALERTS, Records, RecordsError};
+use etcd_backup_records::{Records, RecordsError};
+use itertools::{Itertools, chain};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::changes::{AUDITED_EVERY, End, History, Incident};
-use crate::cluster::AuditedCluster;
+use crate::cause::FindingKey;
+use crate::changes::Evidence;
 use crate::context::Context;
-use crate::finding::{FindingKey, Kind, Severity};
+use crate::evidence::Audited;
+use crate::finding::{Finding, Severity};
+use crate::memory::{Notes, Subject};
 use crate::response::Audit;
-use crate::rules::snapshots::latest_snapshot;
 use crate::rules::{self, Results};
 use crate::{text, unchecked};
 
@@ -64,55 +64,98 @@ impl Sender<'_> {
     pub async fn send(&self, mode: Mode, audit: &mut Audit) -> Result<Option<usize>, Error> {
         match mode {
             Mode::Changes => return self.send_changes(audit).await.map(Some),
-            // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
-            Mode::All if !audit.findings.is_empty() || unchecked::has_failed_call(self.context) => {
-                self.publish(text::alert(audit, &audit.findings, self.invocation), audit).await?;
+            Mode::All => {
+                let listed = audit.findings.iter().filter(|finding| !self.is_told_once(finding)).cloned().collect_vec();
+                // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
+                if !listed.is_empty() || unchecked::has_failed_call(self.context) {
+                    self.publish(text::alert(audit, &listed, self.invocation), audit).await?;
+                }
             }
-            Mode::All | Mode::Nothing => {}
+            Mode::Nothing => {}
         }
         Ok(None)
     }
 
-    /// If the record can't be read or saved, no later audit could confirm a finding. It is then sent at once.
+    /// Whether the daily list leaves out a warning about the past, which nobody can change. It is sent when it is news.
+    fn is_told_once(&self, finding: &Finding) -> bool {
+        is_from_aws(&self.invocation.event)
+            && finding.severity == Severity::Warning
+            && !finding.events.is_empty()
+            && self.context.account.memory.has_ledger(&finding.cluster)
+    }
+
+    /// If a record can't be read or saved, no later audit could confirm a finding. It is then sent at once.
     async fn send_changes(&self, audit: &mut Audit) -> Result<usize, Error> {
-        let found = BTreeSet::from_iter(self.results.symptoms.iter().map(FindingKey::of));
-        let records = Records::new(self.aws, self.context.settings);
-        let mut record = match records.read::<History>(ALERTS).await {
-            Ok(record) => record,
-            Err(error) => return self.send_unconfirmed(&found, &error, audit).await,
-        };
-        let mut history = record.entries.pop().unwrap_or_default();
-        history.daily = self.context.account.daily_to_record(history.daily, self.context.settings);
-        let end = |incident: &Incident| end_of(self.context, self.results, incident);
-        let changes = history.add(&found, self.context.now, end, |incident| awaits_backup(self.context, incident));
-        let critical = self.send_findings(&changes.new, audit).await?;
-        for alert in text::last_alerts(audit, &changes.ended, self.invocation) {
+        let Self { context, results, .. } = *self;
+        if let Some(error) = &context.account.memory_failure {
+            return self.send_unconfirmed(|_, _| true, error, audit).await;
+        }
+        let memory = &context.account.memory;
+        let symptoms = results.symptoms.iter().into_group_map_by(|finding| &finding.cluster);
+        let audited = context.clusters.keys().cloned().map(Some);
+        let known = chain!(symptoms.keys().copied(), memory.all().map(|(subject, _)| subject)).cloned();
+        let (mut all, mut new, mut unconfirmed, mut ended) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), Vec::new());
+        for subject in BTreeSet::from_iter(chain!(audited, known)) {
+            let own = symptoms.get(&subject).map_or(&[][..], Vec::as_slice);
+            let evidence = Audited::new(context, results, subject.as_ref(), own);
+            let mut notes = self.notes(&subject);
+            let changes = notes.history.add(&evidence);
+            ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
+            new.insert(subject.clone(), changes.new);
+            unconfirmed.insert(subject.clone(), notes.history.unsent(evidence.found()));
+            all.insert(subject, notes);
+        }
+        let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
+        for alert in text::last_alerts(audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;
         }
-        let unconfirmed = history.unsent(&found);
-        record.entries = vec![history];
-        match records.save(&mut record).await {
-            // If another audit has saved meanwhile, its record counts.
-            Ok(_) => Ok(critical),
-            Err(error) => Ok(critical + self.send_unconfirmed(&unconfirmed, &error, audit).await?),
+        let failures = BTreeMap::from_iter(memory.save(Records::new(self.aws, context.settings), all).await);
+        if let Some(error) = failures.values().next() {
+            let is_unsaved =
+                |subject: &_, key: &_| failures.contains_key(subject) && unconfirmed[subject].contains(key);
+            critical += self.send_unconfirmed(is_unsaved, error, audit).await?;
         }
+        Ok(critical)
+    }
+
+    /// The stored history of a subject, with the ledger and the deadlines of this audit.
+    fn notes(&self, subject: &Subject) -> Notes {
+        let (context, stored) = (self.context, self.context.account.memory.of(subject));
+        let history = stored.history.clone();
+        if let Some(cluster) = subject.as_ref().and_then(|name| context.clusters.get(name)) {
+            let (ledger, deadlines) = (cluster.ledger.clone(), cluster.deadlines.clone());
+            return Notes { history, ledger, deadlines, awaits_snapshots: false };
+        }
+        // While a cluster isn't audited, its promises stay, but no snapshot is due.
+        let mut notes = Notes { history, ledger: stored.ledger.clone(), ..Notes::default() };
+        let records = subject.as_ref().and_then(|name| context.account.records.get(name));
+        notes.ledger.expire(context.now, records.and_then(|records| records.deleted_at()));
+        notes
     }
 
     async fn send_unconfirmed(
         &self,
-        keys: &BTreeSet<FindingKey>,
+        is_sent: impl Fn(&Subject, &FindingKey) -> bool,
         error: &RecordsError,
         audit: &mut Audit,
     ) -> Result<usize, Error> {
         audit.unchecked.insert(0, format!("Alerts may be repeated, because their record can't be used: {error}"));
-        self.send_findings(keys, audit).await
+        self.send_findings(is_sent, audit).await
     }
 
     /// Sends one message with these findings, if there are any. Returns how many are critical.
-    async fn send_findings(&self, keys: &BTreeSet<FindingKey>, audit: &mut Audit) -> Result<usize, Error> {
-        let mut symptoms = self.results.symptoms.clone();
-        symptoms.retain(|symptom| keys.contains(&FindingKey::of(symptom)));
-        let findings = rules::joined(&symptoms, &self.results.verdicts);
+    async fn send_findings(
+        &self,
+        is_sent: impl Fn(&Subject, &FindingKey) -> bool,
+        audit: &mut Audit,
+    ) -> Result<usize, Error> {
+        let symptoms = self.results.symptoms.iter().filter_map(|symptom| {
+            // A finding with several events is only as severe as the new ones.
+            let new = symptom.keys().into_iter().filter(|key| is_sent(&symptom.cluster, key));
+            Some(Finding { severity: new.map(|key| key.severity).max()?, ..symptom.clone() })
+        });
+        let findings = rules::joined(&symptoms.collect_vec(), &self.results.verdicts);
         if !findings.is_empty() {
             self.publish(text::alert(audit, &findings, self.invocation), audit).await?;
         }
@@ -126,78 +169,4 @@ impl Sender<'_> {
         }
         Ok(())
     }
-}
-
-/// How this audit sees an incident end, if it does.
-fn end_of(context: &Context, results: &Results, incident: &Incident) -> Option<End> {
-    // A cluster may lack a finding because the account has one that explains it, such as a disabled DLM policy.
-    let is_account_ok = !results.has_critical(None) && unchecked::of_account(context).is_empty();
-    let Some(name) = &incident.cluster else {
-        return is_account_ok.then_some(End::Resolved);
-    };
-    let has_critical = results.has_critical(Some(name));
-    let has_loss = results.symptoms.iter().any(|one| one.is_data_loss && one.cluster.as_ref() == Some(name));
-    match context.clusters.get(name) {
-        _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
-        Some(cluster) => {
-            let is_restorable = results.verdicts[name].is_restorable() == Some(true);
-            let has_doubt = !unchecked::of_cluster(context, results, cluster).is_empty()
-                || state_store_may_hide(cluster, incident)
-                || awaits_snapshot(context, cluster, incident);
-            (is_account_ok && is_restorable && cluster.is_running() && !has_critical && !has_doubt)
-                .then_some(End::Resolved)
-        }
-        None if context.off.contains(name) => Some(End::Excluded),
-        // An unlisted cluster was deleted days ago, or only the records show it and they couldn't be read.
-        None => (context.account.records_failure.is_none() && !has_critical).then_some(End::Deleted),
-    }
-}
-
-/// Whether an incident may only seem to be over, because the state store wasn't read.
-///
-/// A denial or a `backupStore` that the functions may not read can last for ever. If each of them prevented RESOLVED,
-/// no incident of the cluster would ever end. The message names what wasn't checked.
-fn state_store_may_hide(cluster: &AuditedCluster, incident: &Incident) -> bool {
-    let store = &cluster.state_store;
-    let needs_state_store = |kind: &Kind| match kind {
-        Kind::BackupsStopped | Kind::StateStoreUnsafe => true,
-        // Until the next check, only a control file shows that etcd was emptied.
-        Kind::NotRestorable => cluster.check().is_none_or(|check| check.began_at < incident.since),
-        _ => false,
-    };
-    let is_unreadable = matches!(store.files(), Files::Unknown(Some(_)));
-    store.errors().any(|error| error.is_transient) || is_unreadable && incident.findings.keys().any(needs_state_store)
-}
-
-/// Whether `snapshot_missing` has paged, and a member of `main` still lacks a snapshot.
-///
-/// A new policy or a restore ends the finding until the next run, even if DLM is dead.
-/// Test: `test_a_new_policy_is_only_resolved_by_its_snapshots`.
-fn awaits_snapshot(context: &Context, cluster: &AuditedCluster, incident: &Incident) -> bool {
-    // A later time of day in the schedule makes yesterday's run the due one. Snapshots from before the missed run must
-    // not count for it. Test: `test_another_start_time_resolves_nothing`.
-    let may_be_rescheduled = context.daily_since.is_none_or(|since| since >= incident.since);
-    let needed_since = if may_be_rescheduled { context.due_run.max(incident.since) } else { context.due_run };
-    let lacks_snapshot =
-        |key: &MemberKey| key.is_main() && latest_snapshot(cluster, key).is_none_or(|at| at < needed_since);
-    incident.findings.contains_key(&Kind::SnapshotMissing) && cluster.etcd.volumes.keys().any(lacks_snapshot)
-}
-
-/// Whether RESOLVED waits for new backups of kops, because members were removed.
-///
-/// Nothing else shows that etcd has a quorum without them.
-/// Test: `test_an_outage_is_not_resolved_because_the_spec_shrinks`.
-fn awaits_backup(context: &Context, incident: &Incident) -> bool {
-    let Some(cluster) = incident.cluster.as_ref().and_then(|name| context.clusters.get(name)) else {
-        return false;
-    };
-    let lacks_backup = |store: &BackupStore| {
-        // With a longer interval, the backups of the other etcd clusters may never coincide with that of `main`.
-        let interval = store.backup_interval.filter(|_| !store.etcd_cluster.is_main());
-        let age_max = interval.unwrap_or_default().max(AUDITED_EVERY);
-        store.newest_backup(context.now).is_none_or(|backup| context.now.duration_since(backup.at) > age_max)
-    };
-    incident.end == Some(End::Resolved)
-        && cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
-        && cluster.state_store.backup_stores.iter().any(lacks_backup)
 }

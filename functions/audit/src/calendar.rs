@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use etcd_backup_core::backup::{Backup, Source, Verification};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SnapshotSchedule};
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, ScheduleKind, SnapshotSchedule};
 use etcd_backup_core::format::{count, utc};
 use etcd_backup_core::ids::MemberKey;
 use itertools::Itertools;
@@ -20,7 +20,7 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::Finding;
 use crate::rules::Results;
-use crate::runs::Runs;
+use crate::runs::{Runs, lacks_too_many};
 use crate::summary::ClusterSummary;
 use crate::unchecked;
 use crate::verdict::Verdict;
@@ -169,10 +169,10 @@ fn cluster_rows(
                     td.note { (note(key, findings)) }
                     @let snapshots = cluster.snapshots_of(key);
                     @if let Some(schedule) = hourly(context) {
-                        (hourly_cell(schedule, &Runs::of_member(context, cluster, schedule, key)))
+                        (hourly_cell(schedule, &Runs::of_member(cluster, ScheduleKind::Hourly, key)))
                     }
-                    @let daily = Runs::of_member(context, cluster, &context.daily, key);
-                    @for run in runs { (cell(context, cluster, snapshots, *run, daily.missing.contains(run))) }
+                    @let daily = Runs::of_member(cluster, ScheduleKind::Daily, key);
+                    @for run in runs { (cell(context, cluster, snapshots, *run, &daily)) }
                 }
             }
         }
@@ -187,7 +187,7 @@ fn hourly<'a>(context: &'a Context) -> Option<&'a SnapshotSchedule> {
 /// The cell for a member and the last hourly runs: `23/24`.
 fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Markup {
     let (class, ..) = match runs.taken.len() {
-        _ if runs.lacks_too_many(schedule) => MISSING,
+        _ if lacks_too_many(runs.missing.len(), schedule.retain_count) => MISSING,
         0 => NONE,
         _ => SNAPSHOT,
     };
@@ -196,14 +196,10 @@ fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Markup {
 }
 
 /// The cell for a member and a run of the main schedule.
-fn cell(
-    context: &Context,
-    cluster: &AuditedCluster,
-    snapshots: &[&Snapshot],
-    run: Timestamp,
-    is_missing: bool,
-) -> Markup {
+fn cell(context: &Context, cluster: &AuditedCluster, snapshots: &[&Snapshot], run: Timestamp, runs: &Runs) -> Markup {
     let period = run..run + context.daily.interval();
+    // The start time may have changed since.
+    let is_missing = runs.missing.range(period.clone()).next().is_some();
     let mut of_run = snapshots.iter().filter(|one| period.contains(&one.started) && !is_missing);
     // The daily check usually reads an hourly snapshot, because that is newer.
     let read = of_run.clone().find(|one| cluster.verification_of(one).is_some());

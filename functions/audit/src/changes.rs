@@ -5,57 +5,47 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use etcd_backup_core::ids::ClusterName;
-use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::finding::{FindingKey, Kind, Severity};
+use crate::cause::{Cause, FindingKey};
+use crate::finding::{Kind, Severity};
 
 /// The schedule in template.yaml.
 pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
 /// Some warnings come and go with the backups that the daily check has read. They would otherwise be sent again and again.
 const WARNING_REMEMBERED: SignedDuration = SignedDuration::from_hours(24);
+/// A critical finding is news again after so many audits without it.
+const UNSEEN_MAX: u8 = 2;
 
-/// What earlier audits have left in the record.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// What earlier audits have found and sent about a cluster, or about the account.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct History {
     /// The findings of the last audit.
-    seen: BTreeSet<FindingKey>,
-    sent: Vec<Sent>,
-    incidents: Vec<Incident>,
-    pub daily: Option<DailySchedule>,
-}
-
-/// The daily schedule of the DLM policy, and since when its runs are due. The record of the alerts keeps it.
-///
-/// DLM only tells when anything in the policy last changed, so an adoption, a repair, a new count or a new policy would
-/// hide that the oldest snapshots were deleted. Tests: `test_deleted_snapshots_are_told_around_an_adoption_and_a_repair`,
-/// `test_a_new_count_hides_no_deleted_snapshots`, `test_a_new_policy_hides_no_deleted_snapshots`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DailySchedule {
-    pub interval_hours: i32,
-    pub start_time: Time,
-    pub retention: Option<SignedDuration>,
-    pub target_tags: BTreeSet<(String, String)>,
-    pub since: Timestamp,
+    pub seen: BTreeSet<FindingKey>,
+    pub sent: Vec<Sent>,
+    pub incident: Option<Incident>,
 }
 
 /// A finding that people were told of.
-#[derive(Debug, Serialize, Deserialize)]
-struct Sent {
-    #[serde(flatten)]
-    key: FindingKey,
-    last_seen_at: Timestamp,
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Sent {
+    pub key: FindingKey,
+    /// When it was sent.
+    pub since: Timestamp,
+    /// The first of the audits in a row that have found it clear.
+    clear_since: Option<Timestamp>,
+    /// How many audits in a row haven't seen it firing, up to 2.
+    #[serde(default)]
+    unseen: u8,
 }
 
-/// The time from a critical message about a cluster, or about the account, until the last message.
-#[derive(Debug, Serialize, Deserialize)]
+/// The time from a critical message until the last message.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Incident {
-    pub cluster: Option<ClusterName>,
     pub since: Timestamp,
-    /// The critical findings that were sent, each with its title.
-    pub findings: BTreeMap<Kind, String>,
+    /// The latest critical finding of each kind that was sent.
+    pub findings: BTreeMap<Kind, FindingKey>,
     /// How it ends, as the last audit has seen it.
     pub end: Option<End>,
 }
@@ -72,70 +62,123 @@ pub enum End {
     Excluded,
 }
 
+/// What the rule of a finding that was sent says now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    /// It is firing, or another finding has taken its place while the fault is known to last.
+    Firing,
+    /// It is firing, but has a new cause: the cluster was restored since it was sent.
+    FiringAgain,
+    Clear,
+    /// The rule lacks what it needs. The finding stays open.
+    Unknown,
+}
+
+/// What an audit knows about the subject of a history.
+pub trait Evidence {
+    fn now(&self) -> Timestamp;
+    fn found(&self) -> &BTreeSet<FindingKey>;
+    fn reading(&self, sent: &Sent) -> Reading;
+    /// How the incident ends if all its findings are clear.
+    fn end_of(&self, incident: &Incident) -> Option<End>;
+    /// Whether that end has to wait.
+    fn must_wait(&self, incident: &Incident) -> bool;
+}
+
 /// What an audit tells.
 #[derive(Debug)]
 pub struct Changes {
     pub new: BTreeSet<FindingKey>,
-    pub ended: Vec<Incident>,
+    pub ended: Option<Incident>,
+}
+
+impl Sent {
+    pub fn new(key: FindingKey, since: Timestamp) -> Self {
+        Self { key, since, clear_since: None, unseen: 0 }
+    }
 }
 
 impl History {
-    /// Adds an audit. `end_of` says whether it has seen the end of an incident, and `must_wait` delays that end.
-    pub fn add(
-        &mut self,
-        found: &BTreeSet<FindingKey>,
-        now: Timestamp,
-        end_of: impl Fn(&Incident) -> Option<End>,
-        must_wait: impl Fn(&Incident) -> bool,
-    ) -> Changes {
-        let last = mem::replace(&mut self.seen, found.clone());
+    /// Adds an audit.
+    pub fn add(&mut self, evidence: &impl Evidence) -> Changes {
+        let (found, now) = (evidence.found(), evidence.now());
+        let mut last = mem::replace(&mut self.seen, found.clone());
+        self.learn_causes(found);
+
+        // A finding that is clear is forgotten, so it is news again if it returns.
+        let mut is_open = false;
+        self.sent.retain_mut(|sent| {
+            let (reading, was_clear_since) = (evidence.reading(sent), sent.clear_since);
+            sent.clear_since = (reading == Reading::Clear).then(|| was_clear_since.unwrap_or(now));
+            is_open |= sent.key.is_critical() && reading != Reading::Clear;
+            let unseen = if reading == Reading::Firing { 0 } else { UNSEEN_MAX.min(sent.unseen + 1) };
+            let may_have_ended = mem::replace(&mut sent.unseen, unseen) == UNSEEN_MAX;
+            match (reading, sent.key.severity) {
+                (Reading::FiringAgain, _) => {
+                    last.remove(&sent.key);
+                    false
+                }
+                // An alert may come twice, but a second outage must not hide behind a time of blindness.
+                (Reading::Firing, Severity::Critical) => !may_have_ended,
+                (Reading::Firing | Reading::Unknown, _) => true,
+                (Reading::Clear, _) if sent.key.cause == Some(Cause::Any) => false,
+                (Reading::Clear, Severity::Critical) => was_clear_since.is_none(),
+                (Reading::Clear, Severity::Warning) => {
+                    now + AUDITED_EVERY < was_clear_since.unwrap_or(now) + WARNING_REMEMBERED
+                }
+            }
+        });
 
         // A finding is news when two audits in a row have it.
+        last.retain(|key| key.cause != Some(Cause::Any) || !self.sent.iter().any(|sent| stands_for(key, &sent.key)));
         let unsent_before = self.unsent(&last);
         let mut new = self.unsent(found);
         new.retain(|key| unsent_before.iter().any(|before| confirms(key, before)));
-        self.sent.extend(new.iter().map(|key| Sent { key: key.clone(), last_seen_at: now }));
-        self.open_incidents(now);
+        self.sent.extend(new.iter().map(|key| Sent::new(key.clone(), now)));
 
-        // A finding that audits lack is forgotten, even if they can't see its cause. So it is news again if it returns.
-        self.sent.iter_mut().filter(|sent| found.contains(&sent.key)).for_each(|sent| sent.last_seen_at = now);
-        self.sent.retain(|sent| match sent.key.severity {
-            Severity::Critical => found.contains(&sent.key) || last.contains(&sent.key),
-            Severity::Warning => now < sent.last_seen_at + WARNING_REMEMBERED,
-        });
+        // A finding that still stands when a person accepts the cluster's data begins the next incident.
+        for Sent { key, .. } in self.sent.iter().filter(|sent| sent.key.is_critical() && found.contains(&sent.key)) {
+            let incident = self.incident.get_or_insert(Incident { since: now, findings: BTreeMap::new(), end: None });
+            incident.findings.insert(key.kind, key.clone());
+        }
 
         // An incident is over when two audits in a row see the same end.
-        let is_over = |incident: &mut Incident| {
-            let end_before = incident.end;
-            incident.end = end_of(incident);
-            incident.end.is_some() && incident.end == end_before && !must_wait(incident)
-        };
-        Changes { new, ended: self.incidents.extract_if(.., is_over).collect() }
+        let ended = self.incident.take_if(|incident| {
+            let end = evidence.end_of(incident).filter(|end| *end != End::Resolved || !is_open);
+            mem::replace(&mut incident.end, end) == end && end.is_some() && !evidence.must_wait(incident)
+        });
+        if ended.is_some() {
+            self.sent.retain(|sent| !sent.key.is_critical() || found.contains(&sent.key));
+        }
+        Changes { new, ended }
     }
 
     pub fn unsent(&self, keys: &BTreeSet<FindingKey>) -> BTreeSet<FindingKey> {
         keys - &self.sent.iter().map(|sent| sent.key.clone()).collect()
     }
 
-    /// Each critical finding that was sent belongs to the incident of its cluster. So a finding that still stands when
-    /// a person accepts the cluster's data begins the next incident, and gets its own RESOLVED.
-    fn open_incidents(&mut self, now: Timestamp) {
-        for Sent { key, .. } in self.sent.iter().filter(|sent| sent.key.severity == Severity::Critical) {
-            let findings = BTreeMap::from([(key.kind, key.title())]);
-            match self.incidents.iter_mut().find(|incident| incident.cluster == key.cluster) {
-                Some(incident) => incident.findings.extend(findings),
-                None => self.incidents.push(Incident { cluster: key.cluster.clone(), since: now, findings, end: None }),
-            }
+    /// Replaces each finding that was sent with [`Cause::Any`] by those that it stands for.
+    fn learn_causes(&mut self, found: &BTreeSet<FindingKey>) {
+        let is_known = |sent: &mut Sent| found.iter().any(|key| stands_for(&sent.key, key));
+        for old in Vec::from_iter(self.sent.extract_if(.., is_known)) {
+            let keys = self.unsent(found).into_iter().filter(|key| stands_for(&old.key, key));
+            self.sent.extend(keys.map(|key| Sent::new(key, old.since)));
         }
     }
 }
 
-/// Whether a finding confirms one of the last audit. Any critical finding of the same cluster does.
+/// Whether a key with [`Cause::Any`] matches another one. Without a place, it matches any place.
+fn stands_for(old: &FindingKey, key: &FindingKey) -> bool {
+    old.cause == Some(Cause::Any)
+        && (old.kind, old.severity, old.is_data_loss) == (key.kind, key.severity, key.is_data_loss)
+        && (old.place.is_none() || old.place == key.place)
+}
+
+/// Whether a finding confirms one of the last audit. Any critical finding does.
 ///
 /// Otherwise a fault that looks different to each audit would page nobody, such as a node that keeps being replaced.
 fn confirms(key: &FindingKey, before: &FindingKey) -> bool {
-    let are_critical = key.severity == Severity::Critical && before.severity == Severity::Critical;
-    key == before || are_critical && key.cluster == before.cluster
+    key == before || stands_for(before, key) || key.is_critical() && before.is_critical()
 }
 
 #[cfg(test)]
@@ -145,25 +188,53 @@ mod tests {
     /// A capital letter is a critical finding, and a small one a warning.
     fn key(letter: char) -> FindingKey {
         let severity = if letter.is_uppercase() { Severity::Critical } else { Severity::Warning };
-        let cause = Some(letter.to_string());
-        FindingKey { cluster: None, kind: Kind::NotRestorable, severity, place: None, cause, is_data_loss: false }
+        FindingKey::new(Kind::NotRestorable, severity, Cause::Policy(letter.to_string()))
     }
 
-    /// What each audit sends. Its word has its findings, `.` if there are none, `?` for a doubt, or `x` if it gives up.
-    ///
-    /// `+` is RESOLVED.
+    /// An audit as a word: its findings, `.` if there are none, `?` if the rules can't tell, `-` if only the end of the
+    /// incident is in doubt, `x` if it gives up, and `^` after a restore.
+    struct Word<'a>(&'a str, BTreeSet<FindingKey>, Timestamp);
+
+    impl Evidence for Word<'_> {
+        fn now(&self) -> Timestamp {
+            self.2
+        }
+
+        fn found(&self) -> &BTreeSet<FindingKey> {
+            &self.1
+        }
+
+        fn reading(&self, sent: &Sent) -> Reading {
+            match self.1.contains(&sent.key) {
+                true if self.0.contains('^') => Reading::FiringAgain,
+                true => Reading::Firing,
+                false if self.0.contains('?') => Reading::Unknown,
+                false => Reading::Clear,
+            }
+        }
+
+        fn end_of(&self, _: &Incident) -> Option<End> {
+            match self.0 {
+                word if word.contains('x') => Some(End::Accepted),
+                word if word.contains(|letter: char| letter == '-' || letter.is_uppercase()) => None,
+                _ => Some(End::Resolved),
+            }
+        }
+
+        fn must_wait(&self, _: &Incident) -> bool {
+            false
+        }
+    }
+
+    /// What each audit sends. `+` is RESOLVED.
     fn sent(mut history: History, audits: &str) -> String {
         let audit = |(number, word): (i32, &str)| {
             let found = word.chars().filter(|letter| letter.is_alphabetic() && *letter != 'x').map(key).collect();
-            let end = match word {
-                _ if word.contains('x') => Some(End::Accepted),
-                _ if word.contains(|letter: char| letter == '?' || letter.is_uppercase()) => None,
-                _ => Some(End::Resolved),
-            };
-            let changes = history.add(&found, Timestamp::UNIX_EPOCH + AUDITED_EVERY * number, |_| end, |_| false);
+            let changes = history.add(&Word(word, found, Timestamp::UNIX_EPOCH + AUDITED_EVERY * number));
             history = serde_json::from_value(serde_json::json!(history)).unwrap();
-            let ends = changes.ended.iter().map(|one| if one.end == Some(End::Resolved) { "+" } else { "x" });
-            let told = String::from_iter(changes.new.iter().filter_map(|key| key.cause.as_deref()).chain(ends));
+            let ends = changes.ended.iter().map(|one| if one.end == Some(End::Resolved) { '+' } else { 'x' });
+            let new = "wAB".chars().filter(|letter| changes.new.contains(&key(*letter)));
+            let told = String::from_iter(new.chain(ends));
             if told.is_empty() { ".".to_owned() } else { told }
         };
         Vec::from_iter((0..).zip(audits.split(' ')).map(audit)).join(" ")
@@ -183,6 +254,11 @@ mod tests {
             // A doubt delays RESOLVED, but no news.
             ("A A ? ? ? . .", ". A . . . . +"),
             ("A A ? ? A A .", ". A . . . A ."),
+            ("A A ? A A . .", ". A . . . . +"),
+            ("A A - - A A .", ". A . . . A ."),
+            // After a restore, it is news again.
+            ("A A ? A^ A A . .", ". A . . A . . +"),
+            ("A A A^ . .", ". A . . +"),
             ("A A . ? . . .", ". A . . . + ."),
             // Warnings get no RESOLVED, and don't delay it.
             ("w w . . w w .", ". w . . . . ."),
@@ -201,14 +277,5 @@ mod tests {
             let audits = format!("w w{} w w", " .".repeat(audits_without));
             assert_eq!(sent(History::default(), &audits).matches('w').count(), times);
         }
-    }
-
-    #[test]
-    fn the_stored_record_can_still_be_read() {
-        let record = include_str!("../../../shared/records/tests/fixtures/alerts.json");
-        let stored = &serde_json::from_str::<serde_json::Value>(record).unwrap()["entries"][0];
-        let history = History::deserialize(stored).unwrap();
-        assert_eq!(history.seen.len(), <Kind as strum::EnumCount>::COUNT, "add the new kind to alerts.json");
-        assert_eq!(sent(history, ". . ."), ". + .");
     }
 }

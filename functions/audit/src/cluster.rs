@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, NO_KUBERNETES, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Reason, Source, Verification};
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
+use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
+use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::lock::{Lock, Locks};
 use etcd_backup_core::restore::{Check, Problem, Record, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
@@ -15,6 +17,8 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::account::{Account, Listed};
+use crate::deadline::Deadline;
+use crate::runs::Observed;
 
 /// Two daily checks. An older one doesn't count, or a dead schedule would leave "restorable" standing for ever.
 /// Test: `clusters_that_could_not_be_restored`.
@@ -49,6 +53,10 @@ pub struct AuditedCluster<'a> {
     pub records: Option<&'a Remembered>,
     /// Its restores, with an idle one as it will end.
     pub restores: Record<Restore>,
+    /// Its ledger, its schedules and its deadlines after this audit. [`Context`](crate::context::Context) adds them.
+    pub ledger: Ledger,
+    pub schedules: BTreeMap<ScheduleKind, Observed>,
+    pub deadlines: BTreeMap<MemberKey, Deadline>,
     /// The locks of all snapshots in the account.
     locks: &'a Locks,
 }
@@ -97,6 +105,9 @@ impl<'a> AuditedCluster<'a> {
             backups: Vec::new(),
             records,
             restores,
+            ledger: Ledger::default(),
+            schedules: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
             locks,
         };
         Self { backups: cluster.maybe_good(backups.since_deletion().all, now), ..cluster }
@@ -148,6 +159,16 @@ impl<'a> AuditedCluster<'a> {
             .collect()
     }
 
+    /// Since when a member has its volume. A restore only gives it the tags when it is done.
+    pub fn volume_since(&self, key: &MemberKey) -> Option<Timestamp> {
+        self.etcd.volumes.get(key)?.iter().map(|volume| volume.created).chain(self.restored_at()).max()
+    }
+
+    /// The time of the deletion that a person has accepted.
+    pub fn deleted_at(&self) -> Option<Timestamp> {
+        self.records?.deleted_at()
+    }
+
     /// The usable snapshots of a member, newest first.
     pub fn snapshots_of(&self, key: &MemberKey) -> &[&'a Snapshot] {
         self.etcd.snapshots.get(key).map_or(&[], Vec::as_slice)
@@ -166,7 +187,7 @@ impl<'a> AuditedCluster<'a> {
     /// The newest damaged backup of kops and the reason, if the latest check has found no good one of the last 24 hours.
     ///
     /// Good snapshots would otherwise hide that. Test: `test_a_day_of_damaged_backups_of_kops_is_found`.
-    pub fn damaged_by_kops(&self) -> Option<(Backup, &'a str)> {
+    pub fn damaged_by_kops(&self) -> Option<(Backup, &'a Reason)> {
         let checked_at = self.check()?.began_at;
         let store = self.state_store.backup_store(&MAIN.into())?;
         let is_of_new_etcd = |backup: &Backup| store.created_at.is_some_and(|at| backup.at < at + NEW_WITHIN);
@@ -178,8 +199,8 @@ impl<'a> AuditedCluster<'a> {
             match self.verification(&backup.id) {
                 Some(Verification::Good(_)) => return None,
                 // etcd-manager backs up each new etcd before the API server has used it.
-                Some(Verification::Damaged(reason)) if reason == NO_KUBERNETES && is_of_new_etcd(&backup) => {}
-                Some(Verification::Damaged(reason)) => newest = Some((backup, reason.as_str())),
+                Some(Verification::Damaged(Reason::NoKubernetes)) if is_of_new_etcd(&backup) => {}
+                Some(Verification::Damaged(reason)) => newest = Some((backup, reason)),
                 _ => {}
             }
         }

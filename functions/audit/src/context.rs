@@ -1,12 +1,13 @@
 //! Sorts the resources of the account for the rules.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem;
 
 use etcd_backup_aws::dlm::Orphan;
-use etcd_backup_core::cluster::tags::cluster_of;
+use etcd_backup_core::cluster::tags::{Membership, Tags, cluster_of, owner};
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::ids::{ClusterName, VolumeId};
+use etcd_backup_core::ids::{ClusterName, MemberKey, SnapshotId, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::VolumeFault;
@@ -15,6 +16,7 @@ use jiff::Timestamp;
 
 use crate::account::Account;
 use crate::cluster::AuditedCluster;
+use crate::{deadline, runs};
 
 /// Everything that the rules need.
 #[derive(Debug)]
@@ -29,8 +31,6 @@ pub struct Context<'a> {
     pub schedules: Vec<SnapshotSchedule>,
     /// The main schedule. If the DLM policy lacks it, this is the one in the settings.
     pub daily: SnapshotSchedule,
-    /// Since when its runs are due. See [`Account::daily_schedule`].
-    pub daily_since: Option<Timestamp>,
     /// The scheduled time of its latest run that must have taken snapshots by now.
     pub due_run: Timestamp,
     pub clusters: BTreeMap<ClusterName, AuditedCluster<'a>>,
@@ -44,6 +44,12 @@ pub struct Context<'a> {
     pub expired_orphans: HashMap<ClusterName, usize>,
     /// The snapshots that our DLM policy took, by volume.
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
+    snapshots: HashMap<&'a SnapshotId, &'a Snapshot>,
+    volumes: HashMap<&'a VolumeId, &'a Volume>,
+    /// The cluster whose stored ledger has a snapshot.
+    recorded: HashMap<&'a SnapshotId, &'a ClusterName>,
+    /// See [`Account::is_dlm_stopped`].
+    pub is_dlm_stopped: bool,
 }
 
 impl<'a> Context<'a> {
@@ -59,15 +65,17 @@ impl<'a> Context<'a> {
         let expired = orphans.iter().filter(|(one, orphan)| {
             now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
         });
-        let daily = account.actual(&settings.daily).unwrap_or(settings.daily);
-        Self {
+        let actual = |wanted| account.policy()?.schedule(wanted);
+        let daily = actual(&settings.daily).unwrap_or(settings.daily);
+        let ledgers = account.memory.all().filter_map(|(name, notes)| Some((name.as_ref()?, &notes.ledger)));
+        let recorded = ledgers.flat_map(|(name, ledger)| ledger.promised(now).map(move |(id, _)| (id, name)));
+        let mut context = Self {
             settings,
             shell,
             now,
             account,
-            schedules: settings.schedules().filter_map(|schedule| account.actual(schedule)).collect(),
+            schedules: settings.schedules().filter_map(actual).collect(),
             daily,
-            daily_since: account.daily_schedule(account.recorded_daily.clone(), settings).map(|daily| daily.since),
             due_run: daily.due_run(now),
             clusters,
             deleted,
@@ -75,7 +83,52 @@ impl<'a> Context<'a> {
             expired_orphans: expired.filter_map(|(one, _)| cluster_of(&one.tags)).counts(),
             orphans: orphans.into_iter().into_group_map_by(|(snapshot, _)| &snapshot.volume_id),
             taken: taken.into_group_map_by(|snapshot| &snapshot.volume_id),
+            snapshots: account.snapshots.iter().map(|snapshot| (&snapshot.id, snapshot)).collect(),
+            volumes,
+            recorded: recorded.collect(),
+            is_dlm_stopped: account.is_dlm_stopped(),
+        };
+        context.update_notes();
+        context
+    }
+
+    /// Gives each cluster its ledger and its deadlines.
+    fn update_notes(&mut self) {
+        for (name, mut cluster) in mem::take(&mut self.clusters) {
+            let stored = self.account.memory.of(&Some(name.clone()));
+            (cluster.ledger, cluster.schedules) = runs::update(self, &cluster, &stored.ledger);
+            cluster.deadlines = deadline::update(self, &cluster, stored);
+            self.clusters.insert(name, cluster);
         }
+    }
+
+    pub fn snapshot(&self, id: &SnapshotId) -> Option<&'a Snapshot> {
+        self.snapshots.get(id).copied()
+    }
+
+    /// Whether the tags of a snapshot make it a backup of this member.
+    pub fn counts_for(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
+        matches!(Membership::of(&snapshot.tags), Some(Ok(tag)) if tag.cluster == *cluster && tag.key == *key)
+    }
+
+    /// Whether it counts for this member, and neither its name, its volume nor another ledger contradicts that.
+    pub fn belongs_to(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
+        let agrees = |tags: &Tags| owner(tags).is_none_or(|owner| (&owner.0, &owner.1) == (cluster, key));
+        self.counts_for(snapshot, cluster, key)
+            && agrees(&snapshot.tags)
+            && self.volumes.get(&snapshot.volume_id).is_none_or(|volume| agrees(&volume.tags))
+            && self.recorded.get(&snapshot.id).is_none_or(|other| *other == cluster)
+    }
+
+    /// Whether our policy is meant for a member. Before its adoption, it may be for other volumes.
+    pub fn is_meant(&self, cluster: &AuditedCluster, key: &MemberKey) -> bool {
+        let both = self.account.policy().zip(cluster.etcd.volumes.get(key));
+        both.is_none_or(|(policy, volumes)| policy.is_adopted() || policy.targets(&volumes[0].tags))
+    }
+
+    /// Whether DLM should take snapshots of a volume. If not, `policy_missing` or a finding about tags says why.
+    pub fn is_served(&self, volume: &Volume) -> bool {
+        !self.is_dlm_stopped && self.settings.targets(&volume.tags)
     }
 
     /// Whether there is neither a stack nor a DLM policy, as for a new user.
@@ -114,7 +167,7 @@ impl<'a> Context<'a> {
 
     /// When one of these volumes or the DLM policy was created, or the cluster was restored.
     ///
-    /// No snapshot is due before then, or each deployment and each restore would be followed by a false alert.
+    /// No backup or check is due before then, or each deployment and each restore would be followed by a false alert.
     /// Test: `test_planned_changes_cause_no_findings`.
     pub fn last_change(&self, cluster: &AuditedCluster, volumes: impl Iterator<Item = &'a Volume>) -> Timestamp {
         let policy = self.account.policy().map(|policy| policy.created);

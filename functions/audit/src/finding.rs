@@ -1,18 +1,19 @@
 //! Findings: what is wrong, how severe it is, and what to do about it.
 
+use std::collections::BTreeMap;
+
 use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::owner;
 use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
 use itertools::Itertools;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// The cause of a critical [`Kind::EtcdWarning`] while etcd runs, but refuses all writes.
-pub const ETCD_IS_FULL: &str = "etcd is full";
-/// The cause of the warning [`Kind::NotRestorable`] for a cluster that protokube runs.
-pub const PROTOKUBE: &str = "protokube";
+use crate::cause::{Cause, FindingKey};
+
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;
 
@@ -30,7 +31,7 @@ pub enum Severity {
 /// What can be wrong. The alert has the findings of each severity in this order.
 ///
 /// While kops's state store is unsafe, the advice of a kind is only shown if `SAFE_ADVICE` in `rules/state_store.rs`
-/// has it. The warning with the cause `PROTOKUBE` keeps its advice, too.
+/// has it. The warning with the cause `Protokube` keeps its advice, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
@@ -44,7 +45,7 @@ pub enum Kind {
     NotRestorable,
     /// kops makes no backups any more, so etcd is probably down.
     BackupsStopped,
-    /// A member has no snapshot since the due run.
+    /// DLM has let the deadline of a member pass, or has missed three hourly runs.
     SnapshotMissing,
     /// Two volumes have the tags of the same member.
     VolumeDuplicated,
@@ -60,7 +61,7 @@ pub enum Kind {
     PolicyUnmanaged,
     /// The running etcd has a problem.
     EtcdWarning,
-    /// A volume has fewer snapshots than DLM should keep, or far more, or a cluster has very many leftovers.
+    /// Promised snapshots are gone, DLM has missed runs, or there are far too many snapshots.
     RetentionWrong,
     /// The replica of kops's state store gets no new backups, or can't be listed.
     ReplicaStale,
@@ -101,7 +102,7 @@ pub struct Finding {
     pub next_step: Advice,
     /// See [`Self::with_cause`].
     #[serde(skip)]
-    pub cause: Option<String>,
+    pub cause: Option<Cause>,
     #[serde(skip)]
     pub is_cause_shared: bool,
     /// Whether a restore would fail because of this, whatever the latest check has found.
@@ -110,6 +111,12 @@ pub struct Finding {
     /// Whether etcd's data is gone, or may be.
     #[serde(skip)]
     pub is_data_loss: bool,
+    /// The time of what shows it, such as a check or a backup. `None` if the audit sees it now.
+    #[serde(skip)]
+    pub evidence_at: Option<Timestamp>,
+    /// If it reports events that each are news once, such as deletions, these stand in for its own key.
+    #[serde(skip)]
+    pub events: Vec<FindingKey>,
 }
 
 impl Finding {
@@ -129,6 +136,8 @@ impl Finding {
             is_cause_shared: false,
             is_obstacle: false,
             is_data_loss: false,
+            evidence_at: None,
+            events: Vec::new(),
         }
     }
 
@@ -137,16 +146,14 @@ impl Finding {
         Self { severity: Severity::Warning, ..Self::critical(kind, message, next_step) }
     }
 
-    /// A finding with another cause is sent again. A cause must contain no time, or each audit would send it.
-    ///
     /// A cluster's findings with the same kind and cause are shown as one.
-    pub fn with_cause(mut self, cause: impl Into<String>) -> Self {
-        self.cause = Some(cause.into());
+    pub fn with_cause(mut self, cause: Cause) -> Self {
+        self.cause = Some(cause);
         self
     }
 
     /// Like [`Self::with_cause`], but the findings of all clusters are shown as one.
-    pub fn with_shared_cause(self, cause: impl Into<String>) -> Self {
+    pub fn with_shared_cause(self, cause: Cause) -> Self {
         Self { is_cause_shared: true, ..self.with_cause(cause) }
     }
 
@@ -157,6 +164,20 @@ impl Finding {
 
     pub fn data_loss_if(self, is_data_loss: bool) -> Self {
         Self { is_data_loss, ..self }
+    }
+
+    pub fn shown_at(self, evidence_at: Timestamp) -> Self {
+        Self { evidence_at: Some(evidence_at), ..self }
+    }
+
+    pub fn key(&self) -> FindingKey {
+        let Self { kind, severity, is_data_loss, .. } = *self;
+        FindingKey { kind, severity, place: self.place(), cause: self.cause.clone(), is_data_loss }
+    }
+
+    /// The keys by which it is news.
+    pub fn keys(&self) -> Vec<FindingKey> {
+        if self.events.is_empty() { vec![self.key()] } else { self.events.clone() }
     }
 
     /// The clusters that it is about.
@@ -198,50 +219,11 @@ impl Finding {
     }
 }
 
-/// What identifies a finding from one audit to the next. Its text doesn't, because that has times.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct FindingKey {
-    pub cluster: Option<ClusterName>,
-    pub kind: Kind,
-    pub severity: Severity,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub place: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
-    /// A lost member is news again if it turns out that the others lack the data, too.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_data_loss: bool,
-}
-
-impl FindingKey {
-    /// The key of a finding that wasn't joined with others.
-    pub fn of(finding: &Finding) -> Self {
-        Self {
-            cluster: finding.cluster.clone(),
-            kind: finding.kind,
-            severity: finding.severity,
-            place: finding.place(),
-            cause: finding.cause.clone(),
-            is_data_loss: finding.is_data_loss,
-        }
-    }
-
-    /// A few words for the subject of an alert. The names of some kinds only fit one severity.
-    pub fn title(&self) -> String {
-        match (self.kind, self.severity) {
-            (Kind::NotRestorable, Severity::Warning) => "restore check needs attention".to_owned(),
-            (Kind::StateStoreUnsafe, Severity::Warning) => "state store needs attention".to_owned(),
-            (Kind::EtcdWarning, _) if self.cause.as_deref() == Some(ETCD_IS_FULL) => ETCD_IS_FULL.to_owned(),
-            (Kind::EtcdWarning, Severity::Critical) => "etcd is down".to_owned(),
-            _ => <&str>::from(self.kind).replace('_', " "),
-        }
-    }
-}
-
 /// Makes one finding of all that have the same kind and cause. The order stays.
 pub fn join(findings: &[Finding]) -> Vec<Finding> {
     let group = |one: &Finding| (one.kind, one.cause.clone(), one.cluster.clone().filter(|_| !one.is_cause_shared));
-    let mut same_cause = findings.iter().into_group_map_by(|finding| group(finding));
+    let mut same_cause: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    findings.iter().for_each(|finding| same_cause.entry(group(finding)).or_default().push(finding));
     let joined = findings.iter().filter_map(|finding| match finding.cause {
         Some(_) => Some(with_places(&same_cause.remove(&group(finding))?)),
         None => Some(finding.clone()),

@@ -6,11 +6,16 @@
 mod account;
 mod alerts;
 mod calendar;
+mod cause;
 mod changes;
 mod cluster;
 mod context;
+mod deadline;
+mod evidence;
 mod finding;
+mod format_1;
 mod locks;
+mod memory;
 mod metrics;
 mod replica;
 mod response;
@@ -78,7 +83,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let event = read(&invocation.event)?;
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let account = Account::read(&aws, &settings, &event.clusters, now).await?;
+    let account = Account::read(&aws, &settings, &event.clusters, now, event.now.is_none()).await?;
     // The dashboard would join a command and its event in one line.
     let shell = Shell { has_events: invocation.shell.has_events && event.widget.is_none(), ..invocation.shell.clone() };
     let context = Context::new(&settings, &shell, now, &account);

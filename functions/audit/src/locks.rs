@@ -1,4 +1,4 @@
-//! What findings say about snapshot locks.
+//! The rule about snapshot locks, and what other findings say about them.
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::TAKEN_TOGETHER;
@@ -7,8 +7,17 @@ use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use jiff::Timestamp;
 
-use crate::cluster::AuditedCluster;
+use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
+use crate::finding::{Finding, Kind};
+
+pub fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    context.settings.snapshot_lock?;
+    let run = cluster.records?.daily_run.latest().filter(|run| context.now <= run.began_at + CHECKED_WITHIN)?;
+    let why = run.lock_failure.as_ref()?;
+    let message = format!("The check of {} could not lock a snapshot of {}:\n{why}", utc(run.began_at), cluster.name);
+    Some(Finding::warning(Kind::LockFailed, message, "When that is solved, the next daily check locks one."))
+}
 
 /// A further line about the newest snapshot that has a long lock.
 pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {

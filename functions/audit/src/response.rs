@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::Context;
 use crate::finding::{Finding, Severity};
 use crate::rules::Results;
-use crate::rules::snapshots::possibly_lost;
+use crate::rules::surplus::possibly_lost;
 use crate::summary::ClusterSummary;
 use crate::unchecked;
 

@@ -7,14 +7,17 @@
 //! The tests' healthy clusters must pass all rules. If a new rule looks at something that they lack, add it to
 //! `healthy` in `tests.rs`, and to `_configuration` in `tests/harness/fleet.py`.
 
+mod deadlines;
 mod etcd;
 mod losses;
 mod policy;
 mod replica;
 mod restores;
-pub mod snapshots;
+mod retention;
+mod snapshot_tags;
 mod stack;
 pub mod state_store;
+pub mod surplus;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -25,6 +28,7 @@ use itertools::chain;
 
 use crate::context::Context;
 use crate::finding::{self, Finding, Severity};
+use crate::locks;
 use crate::verdict::{self, Verdict};
 
 pub struct Results {
@@ -53,7 +57,7 @@ pub fn run(context: &Context) -> Results {
         verdicts.insert(name.clone(), verdict);
         symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
     }
-    symptoms.extend(snapshots::orphans_pile_up(context, &symptoms));
+    symptoms.extend(surplus::orphans_pile_up(context, &symptoms));
     for finding in &mut symptoms {
         state_store::hold_back_advice(context, finding);
     }
@@ -90,7 +94,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         state_store::bucket_unversioned(context),
         replica::replica_misnamed(context),
         restores::restore_unfinished(context),
-        snapshots::snapshot_tag_wrong(context),
+        snapshot_tags::snapshot_tag_wrong(context),
         volumes::volume_stops_dlm(context),
     ));
     for volume in context.account.etcd_volumes().filter(|volume| !volumes::is_detached_duplicate(context, volume)) {
@@ -109,10 +113,11 @@ fn all_rules(context: &Context) -> Vec<Finding> {
             volumes::volume_untagged(context, cluster),
             volumes::volume_unexplained(context, cluster),
             restores::between_volumes(context, cluster),
-            snapshots::snapshot_missing(context, cluster),
-            snapshots::retention_wrong(context, cluster),
-            snapshots::snapshots_pile_up(context, cluster),
-            snapshots::lock_failed(context, cluster),
+            deadlines::snapshot_missing(context, cluster),
+            retention::retention_wrong(context, cluster),
+            snapshot_tags::snapshots_disowned(context, cluster),
+            surplus::snapshots_pile_up(context, cluster),
+            locks::lock_failed(context, cluster),
             state_store::nodes_cannot_boot(context, cluster),
             state_store::state_store_unreadable(context, cluster),
             state_store::backup_stores_unsafe(context, cluster),

@@ -1,19 +1,170 @@
-//! Which runs of DLM were due, and which have left a snapshot. The findings, the table and the calendar all ask here.
+//! Brings a cluster's ledger up to date, and counts its runs for the findings, the table and the calendar.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, is_quorum};
-use etcd_backup_core::dlm::SnapshotSchedule;
-use etcd_backup_core::ids::{MAIN, MemberKey, VolumeId};
+use etcd_backup_core::dlm::{ScheduleKind, SnapshotSchedule};
+use etcd_backup_core::ids::{MAIN, MemberKey};
+use etcd_backup_core::ledger::{Book, Ledger, Sighting, Taken, Terms};
+use etcd_backup_core::runs::Timetable;
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
 use crate::account::is_found;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
+
+/// What an audit knows of a schedule, beside its book.
+#[derive(Debug)]
+pub struct Observed {
+    /// `None` unless our policy has the schedule, and should run it.
+    pub timetable: Option<Timetable>,
+    /// The runs that DLM should still keep, and that have a snapshot.
+    pub taken: Taken,
+}
+
+/// The ledger after this audit. Without a stored one, it begins with the snapshots that exist.
+pub fn update(
+    context: &Context,
+    cluster: &AuditedCluster,
+    stored: &Ledger,
+) -> (Ledger, BTreeMap<ScheduleKind, Observed>) {
+    let Context { account, settings, now, .. } = *context;
+    let mut ledger = stored.clone();
+    ledger.expire(now, cluster.deleted_at());
+    // Those runs were about a Kubernetes cluster that a person has given up.
+    ledger.forget_missed(context.accepted_at(&cluster.name).unwrap_or_default());
+    if account.dlm_failure.is_none() {
+        ledger.policy = account.policy().map(|policy| policy.id.clone());
+    }
+    let mut observed = BTreeMap::new();
+    for wanted in [settings.daily, settings.hourly.unwrap_or(settings.daily.hourly(0))] {
+        let kind = wanted.kind();
+        let old = ledger.books.remove(&kind);
+        let in_policy = account.policy().and_then(|policy| policy.timetable(&wanted));
+        let remembered = old.as_ref().map(|book| Timetable::without_excuse(book.schedule(kind)));
+        let terms = terms(context, &wanted, old.as_ref().map(|book| book.terms));
+        let (Some(terms), Some(timetable)) = (terms, in_policy.or(remembered)) else { continue };
+        let mut book = old.unwrap_or_else(|| Book::new(terms, &timetable));
+        // DLM may have applied either since the last audit. If it can't be read, it may have the settings by now.
+        let kept = if account.dlm_failure.is_some() && terms.age.is_none() {
+            terms.lower(Terms::of(&wanted))
+        } else {
+            terms.lower(book.terms)
+        };
+        book.terms = terms;
+
+        let sightings = sightings(context, cluster, &timetable.schedule, ledger.policy.as_ref());
+        let own = sightings.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
+        let timetable = timetable.with_snapshots(own);
+        if account.absences_failure.is_none() {
+            book.note_gone(|id| context.snapshot(id).map(|snapshot| snapshot.state), now);
+        }
+        let mut taken = book.add(&sightings, kept, &timetable, now);
+
+        // For an earlier time, DLM has since deleted snapshots to make room for later ones.
+        let later = cluster.volumes().flat_map(|volume| context.taken_of(&volume.id));
+        let newest = later.filter(|one| one.started > now && timetable.schedule.has_taken(one)).map(|one| one.started);
+        let since = newest.max().map_or(now, |at| timetable.schedule.next_run(at)) - kept.window;
+        let owing = match in_policy {
+            _ if account.dlm_failure.is_some() || account.other_policy().is_some() => None,
+            _ if context.is_dlm_stopped && remembered.is_some() => Some(Timetable::without_excuse(timetable.schedule)),
+            in_policy => in_policy.and(Some(timetable)),
+        };
+        for (run, is_owed) in owing.iter().flat_map(|owing| book.runs_to_judge(owing, since, now)).collect_vec() {
+            for member in cluster.health.all_members().map(|member| &member.key) {
+                let is_taken = taken.get(member).is_some_and(|runs| runs.contains(&run));
+                let had_volume = cluster.volume_since(member).is_some_and(|since| since < run);
+                let is_proven = || proven_periods(&timetable.schedule, &sightings, member).any(|it| it.contains(&run));
+                if !is_taken && context.is_meant(cluster, member) && (is_owed && had_volume || is_proven()) {
+                    book.note_lack(run, member, kept);
+                }
+            }
+        }
+        if account.dlm_failure.is_none() {
+            book.close(&timetable, now);
+        }
+        for (member, runs) in &mut taken {
+            let is_promised = |at| book.runs.get(at).is_some_and(|run| run.snapshots.values().contains(member));
+            *runs = runs.iter().filter(|at| **at >= since || is_promised(*at)).copied().collect();
+        }
+        observed.insert(kind, Observed { timetable: owing.filter(|_| in_policy.is_some()), taken });
+        ledger.books.insert(kind, book);
+    }
+    (ledger, observed)
+}
+
+/// The terms of a schedule from now on. `None` if it promises nothing.
+///
+/// In a managed policy, new ones only count when the settings have them too. So neither a change that waits for consent
+/// nor somebody's edit of the policy shrinks a promise.
+fn terms(context: &Context, wanted: &SnapshotSchedule, old: Option<Terms>) -> Option<Terms> {
+    let Some(policy) = context.account.policy() else { return old };
+    let actual = policy.terms(wanted);
+    let is_agreed = actual.map_or(wanted.retain_count == 0, |terms| terms.age.is_some() || terms == Terms::of(wanted));
+    if is_agreed || !policy.is_adopted() { actual } else { old.or(actual) }
+}
+
+/// The snapshots that count for the runs of a schedule. `present` is the id of our policy.
+fn sightings<'a>(
+    context: &'a Context,
+    cluster: &'a AuditedCluster,
+    schedule: &SnapshotSchedule,
+    present: Option<&String>,
+) -> Vec<Sighting<'a>> {
+    let account = context.account;
+    let members = BTreeSet::from_iter(chain!(cluster.etcd.volumes.keys(), cluster.etcd.snapshots.keys()));
+    let mut sightings = Vec::new();
+    for member in members {
+        let volumes = cluster.etcd.volumes.get(member).into_iter().flatten();
+        let of_volumes = volumes.flat_map(|volume| context.taken_of(&volume.id));
+        let all = chain!(cluster.snapshots_of(member), of_volumes).copied().unique_by(|one| &one.id);
+        let all = all.filter(|one| one.started <= context.now && Some(one.started) > cluster.deleted_at());
+        let (own, others): (Vec<_>, Vec<_>) =
+            all.filter(|one| schedule.has_taken(one)).partition(|one| one.schedule() == Some(schedule.name));
+        // A snapshot of another schedule stands in for ours if DLM has merged the two.
+        let own_runs = BTreeSet::from_iter(own.iter().map(|one| schedule.latest_run(one.started)));
+        let stands_in = |one: &&Snapshot| is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
+        for snapshot in chain!(own, others.into_iter().filter(stands_in)) {
+            let Some((policy, name)) = snapshot.tags.get(DLM_POLICY).zip(snapshot.schedule()) else { continue };
+            let is_of_present_policy = Some(policy) == present;
+            let is_before_ours = account.policy().is_none_or(|ours| snapshot.started < ours.created);
+            let stays = if is_of_present_policy {
+                let is_due = schedule.due_run(context.now) >= schedule.latest_run(snapshot.started);
+                name == schedule.name
+                    || is_due && account.policy().is_some_and(|it| it.keeps_as_long(name, schedule.name))
+            } else if is_before_ours && account.dlm_failure.is_none() {
+                // A policy that still exists may delete its snapshots at any time.
+                name == schedule.name && !account.policies.ids.contains(policy)
+            } else {
+                continue;
+            };
+            let can_be_promised = stays && snapshot.is_usable() && context.belongs_to(snapshot, &cluster.name, member);
+            sightings.push(Sighting { snapshot, member, is_of_present_policy, can_be_promised });
+        }
+    }
+    sightings
+}
+
+/// The periods in which the snapshots of a member's volumes show that the schedule ran as it does now.
+///
+/// They show the gaps from before the ledger. DLM has no longer interval than a day, so a run was due on each day between
+/// two snapshots, unless those are from another start time.
+fn proven_periods(
+    schedule: &SnapshotSchedule,
+    sightings: &[Sighting],
+    member: &MemberKey,
+) -> impl Iterator<Item = RangeInclusive<Timestamp>> {
+    let own = sightings.iter().filter(|one| one.member == member && one.is_of_present_policy);
+    let by_volume = own.map(|one| (&one.snapshot.volume_id, one.snapshot.started)).into_group_map();
+    by_volume.into_values().filter(|_| schedule.interval_hours == 24).filter_map(|times| {
+        let on_time = times.into_iter().sorted().rev().take_while(|time| schedule.is_on_time(*time));
+        on_time.minmax().into_option().map(|(first, last)| first..=last)
+    })
+}
 
 /// The scheduled times of the runs whose snapshots DLM should still have.
 ///
@@ -26,60 +177,51 @@ pub struct Runs {
 
 impl Runs {
     /// The runs of a schedule for a member. The snapshots of its earlier volumes count too.
-    pub fn of_member(
-        context: &Context,
-        cluster: &AuditedCluster,
-        schedule: &SnapshotSchedule,
-        key: &MemberKey,
-    ) -> Self {
-        let present = cluster.etcd.volumes.get(key).map(|volumes| volumes[0]);
-        let snapshots = cluster.snapshots_of(key);
-        let with_snapshots = snapshots.iter().map(|snapshot| &snapshot.volume_id).dedup();
-        let volumes = chain!(present.map(|volume| &volume.id), with_snapshots).unique();
-        let times = volumes.map(|volume| snapshot_times(context, schedule, volume, snapshots)).collect_vec();
-        let taken = BTreeSet::from_iter(times.iter().flatten().map(|time| schedule.latest_run(*time)));
-
-        let due_run = schedule.due_run(context.now);
-        let mut due = times.iter().filter_map(|times| proven_period(schedule, times)).collect_vec();
-        if let (Some(volume), Some(policy)) = (present, context.account.policy())
-            && context.schedules.contains(schedule)
-        {
-            let changed_at = volume.created.max(cluster.restored_at().unwrap_or_default());
-            let first_run = schedule.latest_run(changed_at) + schedule.interval();
-            let due_since = context.daily_since.filter(|_| *schedule == context.daily).unwrap_or(policy.modified);
-            due.push(first_run.max(schedule.first_run_after(due_since))..=due_run);
-        }
-
-        // As soon as a run has begun, DLM may delete the snapshot of the oldest one.
-        let newest = taken.last().map_or(due_run, |run| due_run.max(*run));
-        let kept = (0..schedule.retain_count).map(|back| newest - schedule.interval() * back);
-        let (taken, mut missing): (_, BTreeSet<_>) = kept.partition(|run| taken.contains(run));
-        missing.retain(|run| *run <= due_run && due.iter().any(|period| period.contains(run)));
-        Self { taken, missing }
+    pub fn of_member(cluster: &AuditedCluster, kind: ScheduleKind, key: &MemberKey) -> Self {
+        let (Some(book), Some(observed)) = (cluster.ledger.books.get(&kind), cluster.schedules.get(&kind)) else {
+            return Self::default();
+        };
+        let taken = observed.taken.get(key).cloned().unwrap_or_default();
+        let due = book.runs.iter().filter(|(_, run)| run.missed.contains(key) || run.snapshots.values().contains(key));
+        let missing = due.map(|(at, _)| *at).filter(|at| !taken.contains(at)).collect();
+        Self { taken, missing }.newest(book)
     }
 
     /// The daily runs of a cluster. One is missing if most members of `main` lack its snapshot.
-    pub fn of_main(context: &Context, cluster: &AuditedCluster) -> Self {
+    pub fn of_main(cluster: &AuditedCluster) -> Self {
+        let Some(book) = cluster.ledger.books.get(&ScheduleKind::Daily) else { return Self::default() };
         let members = cluster.health.members(&MAIN.into());
-        let all = members.iter().map(|member| Self::of_member(context, cluster, &context.daily, &member.key));
+        let all = members.iter().map(|member| Self::of_member(cluster, ScheduleKind::Daily, &member.key));
         let (taken, missing): (Vec<_>, Vec<_>) = all.map(|runs| (runs.taken, runs.missing)).unzip();
         let lacking = missing.into_iter().flatten().counts();
         let missing = BTreeSet::from_iter(lacking.keys().copied().filter(|run| is_quorum(lacking[run], members.len())));
-        let taken = taken.into_iter().flatten().filter(|run| !missing.contains(run)).sorted().dedup();
-        // While a run is under way, some members have its snapshot, and the others still have the oldest.
-        let room = (context.daily.retain_count as usize).saturating_sub(missing.len());
-        Self { taken: taken.tail(room).collect(), missing }
+        Self { taken: taken.into_iter().flatten().filter(|run| !missing.contains(run)).collect(), missing }.newest(book)
+    }
+
+    /// While a run is under way, its snapshots exist beside those of the oldest one.
+    fn newest(self, book: &Book) -> Self {
+        let room = if book.terms.age.is_some() { usize::MAX } else { book.terms.count as usize };
+        Self { taken: self.taken.into_iter().rev().take(room.saturating_sub(self.missing.len())).collect(), ..self }
+    }
+
+    /// Each run that DLM has missed, with each member that it has missed.
+    pub fn missed_by<'a>(
+        cluster: &'a AuditedCluster,
+        kind: ScheduleKind,
+    ) -> impl Iterator<Item = (Timestamp, &'a MemberKey)> {
+        let runs = cluster.ledger.runs().filter(move |(of, ..)| *of == kind);
+        runs.flat_map(|(_, at, run)| run.missed.iter().map(move |member| (at, member)))
     }
 
     pub fn due(&self) -> usize {
         self.taken.len() + self.missing.len()
     }
+}
 
-    /// Whether over a quarter of what the schedule keeps is missing. Single snapshots fail from time to time, and a
-    /// warning for each would teach people to ignore it. Test: `retention_wrong`.
-    pub fn lacks_too_many(&self, schedule: &SnapshotSchedule) -> bool {
-        self.missing.len() as i32 * 4 > schedule.retain_count
-    }
+/// Whether over a quarter of what a schedule keeps is missing. Single snapshots fail from time to time, and a warning for
+/// each would teach people to ignore it. Test: `retention_wrong`.
+pub fn lacks_too_many(missing: usize, count: i32) -> bool {
+    missing * 4 > count as usize
 }
 
 impl fmt::Display for Runs {
@@ -90,45 +232,4 @@ impl fmt::Display for Runs {
             due => write!(f, "{}/{due}", self.taken.len()),
         }
     }
-}
-
-/// When a schedule has taken the usable snapshots of a volume, oldest first. `found` has its member's snapshots.
-///
-/// One of another schedule only counts if a restore finds it, because `snapshot_tag_wrong` may not report it.
-/// Test: `a_hidden_snapshot_of_another_schedule_is_no_run`.
-fn snapshot_times(
-    context: &Context,
-    schedule: &SnapshotSchedule,
-    volume: &VolumeId,
-    found: &[&Snapshot],
-) -> Vec<Timestamp> {
-    // The daily runs stay due when our policy replaces another, so that one's snapshots count: all if it was deleted,
-    // and otherwise those from before ours was created.
-    // Test: `test_a_retired_policy_is_silent_while_its_snapshots_are_there`.
-    let is_of_earlier_policy = |one: &Snapshot| {
-        let is_before_ours = context.account.policy().is_some_and(|ours| one.started < ours.created);
-        one.tags.get(DLM_POLICY).is_some_and(|id| is_before_ours || !context.account.policies.ids.contains(id))
-    };
-    // Snapshots from before the runs were due are left out, or a first deployment beside old snapshots would warn of
-    // the days in between.
-    let of_earlier_policies = found.iter().filter(|one| {
-        one.volume_id == *volume
-            && is_of_earlier_policy(one)
-            && context.daily_since.is_some_and(|since| *schedule == context.daily && one.started > since)
-    });
-    let taken =
-        chain!(context.taken_of(volume), of_earlier_policies).filter(|one| one.is_usable() && schedule.has_taken(one));
-    let counted = taken.filter(|one| one.schedule() == Some(schedule.name) || is_found(one));
-    counted.map(|snapshot| snapshot.started).sorted().collect()
-}
-
-/// The period in which the snapshots of a volume show that the schedule ran as it does now.
-///
-/// DLM doesn't tell what a policy was like before its last change. But it has no longer interval than a day, so a run was
-/// due on each day between two snapshots, unless those are from another start time. Otherwise each change of the
-/// policy would hide all earlier gaps. Test: `test_a_change_of_the_policy_does_not_resolve_lost_snapshots`.
-fn proven_period(schedule: &SnapshotSchedule, times: &[Timestamp]) -> Option<RangeInclusive<Timestamp>> {
-    let is_on_time = |time: &&Timestamp| schedule.latest_run(**time) > schedule.due_run(**time);
-    let (first, last) = times.iter().rev().take_while(is_on_time).minmax().into_option()?;
-    (schedule.interval_hours == 24).then_some(*first..=*last)
 }

@@ -74,7 +74,7 @@ impl ClusterSummary {
                 .map(|drill| LastDrill { at: drill.started_at, seconds: drill.drill_seconds() }),
             locked_until: cluster.locked_until(now),
             checked_at: cluster.check().map(|check| check.began_at),
-            daily: Runs::of_main(context, cluster),
+            daily: Runs::of_main(cluster),
             is_stopped: cluster.is_stopped,
             down: match restore {
                 Some(restore) => Some(format!("{} The restore {} has begun.", state.text(), restore.id())),

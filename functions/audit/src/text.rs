@@ -9,9 +9,11 @@ use etcd_backup_core::format::{count, list, utc};
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
+use crate::cause::FindingKey;
 use crate::changes::{End, Incident};
 use crate::context::Context;
-use crate::finding::{Finding, FindingKey, Kind};
+use crate::finding::{Finding, Kind};
+use crate::memory::Subject;
 use crate::response::{Audit, Paragraph};
 use crate::summary::{COLUMNS, ClusterSummary};
 
@@ -47,9 +49,9 @@ pub fn alert(audit: &Audit, told: &[Finding], invocation: &Invocation) -> Alert 
 }
 
 /// The last messages of incidents. RESOLVED never shares one, because people close their incident on that word.
-pub fn last_alerts(audit: &Audit, ended: &[Incident], invocation: &Invocation) -> Vec<Alert> {
-    let given_up = ended.iter().filter_map(|incident| {
-        let name = incident.cluster.as_ref()?;
+pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &Invocation) -> Vec<Alert> {
+    let given_up = ended.iter().filter_map(|(cluster, incident)| {
+        let name = cluster.as_ref()?;
         let (subject, why) = match incident.end? {
             End::Resolved | End::Accepted => return None,
             End::Deleted => ("was never restored", "The cluster was deleted over 4 days ago, and was never restored."),
@@ -62,16 +64,17 @@ pub fn last_alerts(audit: &Audit, ended: &[Incident], invocation: &Invocation) -
             .command(invocation.shell.etcd_backup("list", name));
         Some(message(&format!("WARNING: {name} {subject}"), vec![text.to_string().into()], 0, audit, invocation))
     });
-    let resolved = ended.iter().filter(|incident| incident.end == Some(End::Resolved)).collect_vec();
+    let resolved = ended.iter().filter(|(_, incident)| incident.end == Some(End::Resolved)).collect_vec();
     given_up.chain((!resolved.is_empty()).then(|| resolved_alert(audit, &resolved, invocation))).collect()
 }
 
-fn resolved_alert(audit: &Audit, incidents: &[&Incident], invocation: &Invocation) -> Alert {
-    let clusters = BTreeSet::from_iter(incidents.iter().flat_map(|incident| &incident.cluster));
-    let titles = incidents.iter().flat_map(|incident| incident.findings.values().cloned()).collect_vec();
+fn resolved_alert(audit: &Audit, incidents: &[&(Subject, Incident)], invocation: &Invocation) -> Alert {
+    let clusters = BTreeSet::from_iter(incidents.iter().flat_map(|(cluster, _)| cluster));
+    let titles =
+        incidents.iter().flat_map(|(_, incident)| incident.findings.values().map(FindingKey::title)).collect_vec();
     let subject = format!("RESOLVED: {}{}", title(titles.into_iter()), for_clusters(clusters.iter().copied()));
-    let lines = incidents.iter().flat_map(|incident| {
-        let place = incident.cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
+    let lines = incidents.iter().flat_map(|(cluster, incident)| {
+        let place = cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
         incident.findings.keys().map(move |kind| format!("The finding {}{place} is resolved.", <&str>::from(kind)))
     });
     let resolved = limited(lines.collect_vec().into_iter(), FINDINGS_MAX, "finding").join("\n");
@@ -131,7 +134,7 @@ fn worst(findings: &[Finding]) -> impl ExactSizeIterator<Item = &Finding> {
 }
 
 fn worst_title(findings: &[Finding]) -> String {
-    title(worst(findings).map(|finding| FindingKey::of(finding).title()))
+    title(worst(findings).map(|finding| finding.key().title()))
 }
 
 /// The title that all findings have, or else their number.

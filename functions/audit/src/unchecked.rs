@@ -2,6 +2,7 @@
 
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
+use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::format::{short_list, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::shell::ShellCommand;
@@ -12,8 +13,8 @@ use jiff::Timestamp;
 
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
+use crate::deadline::Deadline;
 use crate::rules::Results;
-use crate::rules::snapshots::latest_snapshot;
 use crate::rules::state_store::active_stores;
 use crate::verdict::Verdict;
 
@@ -42,8 +43,9 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
 pub fn of_account(context: &Context) -> Vec<String> {
     let Context { account, shell, .. } = *context;
     let policy = account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}"));
+    let absences = account.absences_failure.iter().map(|error| format!("Deletions were not checked, because {error}"));
     let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
-    policy.chain(shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from)).collect()
+    policy.chain(absences).chain(shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from)).collect()
 }
 
 fn of_state_store(context: &Context, cluster: &AuditedCluster) -> Vec<String> {
@@ -85,6 +87,7 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
 pub fn has_failed_call(context: &Context) -> bool {
     let account = context.account;
     account.dlm_failure.is_some()
+        || account.absences_failure.is_some()
         || account.control_planes.values().any(Result::is_err)
         || context.clusters.values().any(|cluster| cluster.state_store.errors().next().is_some())
 }
@@ -100,10 +103,11 @@ fn awaited_backup(context: &Context, cluster: &AuditedCluster) -> Option<String>
         return Some(format!("{name} has just started, and no backup of kops shows yet that etcd works."));
     }
     let run = context.due_run;
-    let is_late = |key| latest_snapshot(cluster, key).is_some_and(|latest| latest < run);
-    let has_changed =
-        context.account.policy()?.modified > run && context.last_change(cluster, cluster.volumes()) <= run;
-    (has_changed && cluster.etcd.volumes.keys().any(is_late))
+    let is_excused = |(key, deadline): (_, &Deadline)| {
+        deadline.is_postponed_beyond(run) && cluster.volume_since(key).is_some_and(|since| since <= run)
+    };
+    let has_changed = context.account.policy()?.modified + context.daily.interval() > run;
+    (has_changed && cluster.schedules.contains_key(&ScheduleKind::Daily) && cluster.deadlines.iter().any(is_excused))
         .then(|| format!("{name} has no snapshot since {}, perhaps because the DLM policy has changed.", utc(run)))
 }
 

@@ -11,9 +11,10 @@ use etcd_backup_core::restore::{Check, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
+use crate::cause::Cause;
 use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
-use crate::finding::{Finding, Kind, PROTOKUBE, Severity};
+use crate::finding::{Finding, Kind, Severity};
 use crate::locks;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +86,7 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
         let message = found.and("may have lost its data:").then(doubt.refusal(&check.event.request(context.shell)));
         let message = message.then(locks::long_lock(cluster).map(|line| line.trim_start().to_owned()));
         let keep = doubt.earlier.as_ref().and_then(|earlier| locks::keep_snapshot(context, cluster, earlier.at));
-        return data_loss(context, cluster, message, keep.unwrap_or_default());
+        return data_loss(context, cluster, message, keep.unwrap_or_default()).shown_at(doubt.backup.at);
     }
     let problem = check.outcome.as_ref().err();
     let (why, next_step) = match problem {
@@ -95,10 +96,11 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
         ),
         _ => (check.failure_text(context.shell), check_again(context, cluster)),
     };
-    let finding = Finding::critical(Kind::NotRestorable, found.and("can't be restored:").then(why), next_step);
+    let finding = Finding::critical(Kind::NotRestorable, found.and("can't be restored:").then(why), next_step)
+        .shown_at(check.began_at);
     match problem.and_then(Problem::aws_error) {
-        Some(error) => finding.with_shared_cause(format!("{} {:?}", error.operation, error.code)),
-        None => finding.with_cause(problem.map_or("KMS key".to_owned(), |problem| format!("{:?}", problem.kind()))),
+        Some(error) => finding.with_shared_cause(Cause::Call(error.operation.clone(), error.code.clone())),
+        None => finding.with_cause(problem.map_or(Cause::KmsKey, |problem| Cause::Refusal(problem.kind()))),
     }
 }
 
@@ -110,7 +112,7 @@ fn run_by_protokube(cluster: &AuditedCluster) -> Finding {
         cluster.name
     );
     let next_step = "Upgrade the cluster to etcd-manager. Until then, a restore copies the snapshots unchecked.";
-    Finding::warning(Kind::NotRestorable, message, next_step).with_cause(PROTOKUBE)
+    Finding::warning(Kind::NotRestorable, message, next_step).with_cause(Cause::Protokube)
 }
 
 /// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.
@@ -151,12 +153,12 @@ fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) ->
         )
         .command(context.shell.plan(&cluster.name))
         .then(context.shell.offer_accept(&cluster.name));
-    Some(data_loss(context, cluster, message.into(), next_step))
+    Some(data_loss(context, cluster, message.into(), next_step).shown_at(began_at))
 }
 
 /// The finding that a cluster has other data, or may have. After `accept`, the next loss is news at once.
 fn data_loss(context: &Context, cluster: &AuditedCluster, message: Advice, next_step: Advice) -> Finding {
-    let cause = context.accepted_at(&cluster.name).map(|at| at.to_string());
+    let cause = context.accepted_at(&cluster.name).map(Cause::Accepted);
     Finding { cause, ..Finding::critical(Kind::NotRestorable, message, next_step).data_loss_if(true) }
 }
 
@@ -169,7 +171,7 @@ fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) ->
     let message = format!("{name} has no good backup any more. The check of {} still found one.", utc(check.began_at));
     let next_step = advice!("Take snapshots now:").command(context.shell.etcd_backup("backup", name));
     // The next check is refused with the same cause, so the finding isn't sent twice.
-    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(format!("{:?}", ErrorKind::NoBackup)))
+    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::Refusal(ErrorKind::NoBackup)))
 }
 
 /// The check has passed, but only thanks to other backups.
@@ -178,14 +180,15 @@ fn bad_backups(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Opti
         return None;
     }
     let (at, name) = (utc(plan.began_at), &cluster.name);
-    let sources = plan
-        .bad_backups
-        .backups()
-        .map(|backup| backup.member.as_ref().map_or("kops".to_owned(), |member| format!("{MAIN}/{member}")));
-    let sources = list(sources);
+    let members = Vec::from_iter(plan.bad_backups.backups().map(|backup| backup.member.clone()));
+    let sources =
+        list(members.iter().map(|one| one.as_ref().map_or("kops".to_owned(), |name| format!("{MAIN}/{name}"))));
     let message =
         format!("The check of {at} could not use the newest backups of {name} from {sources}:\n{}", plan.bad_backups);
-    Some(Finding::warning(Kind::NotRestorable, message, check_again(context, cluster)).with_cause(sources))
+    Some(
+        Finding::warning(Kind::NotRestorable, message, check_again(context, cluster))
+            .with_cause(Cause::BadBackups(members)),
+    )
 }
 
 /// AWS has failed temporarily, so the check shows nothing.
@@ -208,7 +211,7 @@ fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
         utc(began_at),
         cluster.name
     );
-    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_cause("crash"))
+    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_cause(Cause::Crash))
 }
 
 fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -219,7 +222,7 @@ fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
         return None;
     }
     let message = format!("{} has no check of the last two days, although one is due each day.", cluster.name);
-    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_shared_cause("no check"))
+    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_shared_cause(Cause::NoCheck))
 }
 
 fn check_now(context: &Context, cluster: &AuditedCluster) -> Advice {

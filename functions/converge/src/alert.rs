@@ -5,8 +5,9 @@ use etcd_backup_aws::dlm::{self, ENABLED, ERROR, Policy};
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{self, Alert};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::{DuplicateTag, NEXT_RUN_WITHIN};
+use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::format::reported;
+use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
 use jiff::tz::TimeZone;
 

@@ -87,7 +87,7 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
             format!("{ADOPTION}, except the role, which has another permissions boundary.")
         });
     }
-    needs_consent.extend(policy.iter().flat_map(|policy| policy.awaiting_consent(settings)));
+    needs_consent.extend(policy.iter().flat_map(|policy| policy.awaiting_consent(settings)).map(|one| one.to_string()));
     let granted = with_consent.export_actions.iter().filter(|action| !without_consent.export_actions.contains(action));
     needs_consent.extend(granted.map(|action| format!("DLM's role gets the permission {action}.")));
     if let Some(boundary) = &with_consent.permissions_boundary

@@ -54,7 +54,9 @@ pub async fn list_clusters(context: Context<'_>) -> Result<ClusterList, AwsError
 /// Lists the backups of a cluster, without reading any.
 pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<ListedBackup>, Problem> {
     let cluster = &event.cluster;
-    let catalog = Catalog::new(context.aws, context.settings, cluster).await?;
+    let (catalog, ledger) =
+        tokio::join!(Catalog::new(context.aws, context.settings, cluster), context.records.ledger(cluster));
+    let catalog = catalog?;
     let (locks, locks_note) = match etcd_backup_aws::locks::all(context.aws).await {
         Ok(locks) => (locks, String::new()),
         Err(error) => (Locks::new(), format!("\nThe locks of the snapshots are unknown, because {error}")),
@@ -91,11 +93,13 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         Some(failure) => Some(Err(failure.to_string())),
         None => backups.accepted.as_ref().map(Ok),
     };
+    let promised = ledger.as_ref().map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id).collect_vec());
     Ok(BackupList {
         action: Action::List,
         cluster: cluster.clone(),
         backups: newest.map(|backup| listed(backup, backups, &locks)).collect(),
         accepted: accepted.map(|accepted| json!(accepted).to_string()),
+        promised: Some(json!(promised.map_err(ToString::to_string)).to_string()),
         text,
     })
 }
@@ -107,7 +111,7 @@ fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {
             contents.extend(metadata.fault.map(|fault| format!("; faulty, because {fault}")));
             (Some(true), Some(contents))
         }
-        Some(Verification::Damaged(reason)) => (Some(false), Some(reason.clone())),
+        Some(Verification::Damaged(reason)) => (Some(false), Some(reason.to_string())),
         _ => (None, None),
     };
     ListedBackup {
@@ -274,7 +278,7 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
         .then("To see what a restore would do:")
         .command(context.shell.plan(cluster))
         .into();
-    Ok(BackupList { action: Action::Backup, cluster: cluster.clone(), backups, accepted: None, text })
+    Ok(BackupList { action: Action::Backup, cluster: cluster.clone(), backups, accepted: None, promised: None, text })
 }
 
 /// The volumes that have data of a member, each with the tags for its snapshot.

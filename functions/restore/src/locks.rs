@@ -4,55 +4,70 @@ mod decide;
 
 use etcd_backup_aws::{Aws, dlm, locks};
 use etcd_backup_backups::Catalog;
+use etcd_backup_core::cluster::SnapshotState::Completed;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Cluster, Snapshot};
-use etcd_backup_core::dlm::{SCHEDULE_NAME, STARTED_WITHIN};
+use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use etcd_backup_core::restore::{LongLock, Problem};
+use etcd_backup_core::runs::{DUE_AFTER, STARTED_WITHIN};
 use jiff::Timestamp;
 
 use self::decide::{LockStep, Lockable};
 use crate::context::Context;
 
-/// Locks the snapshot that is due, if any. Returns the long lock, if this is the last good snapshot before a loss.
+/// What an attempt to lock a snapshot has led to.
+pub enum Locked {
+    /// A snapshot has got the daily lock, or none needs one.
+    Done,
+    /// The last good snapshot before a loss has this lock.
+    Long(LongLock),
+    /// DLM's run has left no snapshot so far, and is only due at this time.
+    TooEarly(Timestamp),
+}
+
+/// Locks the snapshot that is due, if any.
 pub async fn lock(
     context: Context<'_>,
     cluster: &ClusterName,
     last_long_lock: Option<&LongLock>,
-) -> Result<Option<LongLock>, Problem> {
+) -> Result<Locked, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
-        return Ok(None);
+        return Ok(Locked::Done);
     };
     let aws = context.aws;
     let policies = dlm::policies(aws).await?;
     // Nobody has agreed to locks before converge manages the policy. Test: `test_when_nothing_is_locked`.
     let Some(policy) = policies.ours.first().filter(|policy| policy.is_adopted()) else {
-        return Ok(None);
+        return Ok(Locked::Done);
     };
     let mut catalog = Catalog::new(aws, context.settings, cluster).await?;
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
     if catalog.snapshots.is_empty() || Cluster::find(cluster, &catalog.volumes, &catalog.snapshots).is_off() {
-        return Ok(None);
+        return Ok(Locked::Done);
     }
     // DLM never deletes a snapshot that is locked when its retention ends. So a schedule with a shorter retention than
     // the daily one doesn't count. Test: `test_a_snapshot_that_dlm_deletes_sooner_is_not_locked`.
-    let retention = policy.retention(SCHEDULE_NAME);
-    let stays = |one: &&Snapshot| {
-        one.schedule().is_some_and(|name| policy.retention(name).is_none_or(|own| Some(own) >= retention))
-    };
-    let daily = catalog
-        .snapshots
-        .iter()
-        .filter(|one| one.tags.get(DLM_POLICY) == Some(&policy.id) && context.settings.daily.has_taken(one))
-        .filter(stays)
-        .map(|one| BackupId::Snapshot(one.id.clone()))
-        .collect();
-    // DLM may start a run an hour late (DLM API reference, `CreateRule`). Until then, missing snapshots are no loss.
-    let latest_run = context.settings.daily.latest_run(Timestamp::now() - STARTED_WITHIN);
+    let stays = |one: &&Snapshot| one.schedule().is_some_and(|name| policy.keeps_as_long(name, SCHEDULE_NAME));
+    let timetable = policy.timetable(&context.settings.daily);
+    let schedule = timetable.map_or(context.settings.daily, |timetable| timetable.schedule);
+    let ours = catalog.snapshots.iter().filter(|one| one.tags.get(DLM_POLICY) == Some(&policy.id));
+    let of_schedule = Vec::from_iter(ours.filter(|one| schedule.has_taken(one)).filter(stays));
+    let daily = of_schedule.iter().map(|one| BackupId::Snapshot(one.id.clone())).collect();
+    let timetable = timetable.map(|timetable| timetable.with_snapshots(of_schedule.iter().map(|one| one.started)));
+
+    let now = Timestamp::now();
+    let latest_run = schedule.latest_run(now - STARTED_WITHIN);
+    let has_left_snapshot =
+        of_schedule.iter().any(|one| one.started >= latest_run && one.may_be_of_main() && one.state == Completed);
+    let is_under_way = !has_left_snapshot && latest_run > schedule.due_run(now);
+    let without_loss = if is_under_way { Locked::TooEarly(latest_run + DUE_AFTER) } else { Locked::Done };
+    // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
+    let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
     loop {
         // A person may have locked a snapshot while the last one was read, and our lock could shorten theirs.
         // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
@@ -60,31 +75,29 @@ pub async fn lock(
         let lockable = Lockable {
             backups: &catalog.backups.without_history(),
             daily: &daily,
-            retention,
-            // A policy that was changed since may not have had that run. A healthy cluster would get the long lock.
-            // Test: `test_another_start_time_is_no_loss`.
-            snapshot_due_since: (policy.modified < latest_run).then_some(latest_run),
+            retention: policy.retention(SCHEDULE_NAME),
+            snapshot_due_since: due_run,
             locks: &locks,
             last_long_lock,
             mode,
             now: Timestamp::now(),
         };
-        let long_lock = |snapshot| LongLock { snapshot, at: Timestamp::now() };
+        let long_lock = |snapshot| Locked::Long(LongLock { snapshot, at: Timestamp::now() });
         match lockable.next_step() {
             LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;
             }
             LockStep::DailyLock { snapshot, days } => {
                 set_lock(aws, &snapshot, mode, days, locks.get(&snapshot)).await?;
-                return Ok(None);
+                return Ok(without_loss);
             }
             LockStep::LongLock { snapshot, mode } => {
                 set_lock(aws, &snapshot, mode, LONG_LOCK_DAYS, locks.get(&snapshot)).await?;
-                return Ok(Some(long_lock(snapshot)));
+                return Ok(long_lock(snapshot));
             }
-            LockStep::AlreadyLongLocked(snapshot) => return Ok(Some(long_lock(snapshot))),
+            LockStep::AlreadyLongLocked(snapshot) => return Ok(long_lock(snapshot)),
             LockStep::NoneGood(snapshots) => return Err(Problem::NothingToLock(snapshots)),
-            LockStep::Nothing => return Ok(None),
+            LockStep::Nothing => return Ok(without_loss),
         }
     }
 }

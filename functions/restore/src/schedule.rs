@@ -12,10 +12,11 @@ use etcd_backup_backups::{Catalog, KEPT_BYTES_MAX, eligible, state_store};
 use etcd_backup_core::backup::{BackupError, Doubtful};
 use etcd_backup_core::cluster::tags::{ETCD, owner};
 use etcd_backup_core::cluster::{Cluster, Volume};
-use etcd_backup_core::dlm::{STARTED_WITHIN, SnapshotSchedule};
+use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::error::{AwsError, Error, ErrorKind};
 use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Check, DailyRun, Event, Problem, Record, Restore, Stage};
+use etcd_backup_core::runs::STARTED_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
 use futures::FutureExt;
@@ -26,6 +27,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::context::Context;
+use crate::locks::Locked;
 use crate::{apply, locks, others, plan};
 
 /// With less time than this, an invocation leaves a daily run to the next one.
@@ -178,6 +180,7 @@ fn is_busy(remembered: &Remembered, now: Timestamp) -> bool {
 
 /// A check is reviewed after [`REVIEWED_EVERY`], and at once after one of these:
 ///
+/// - the time at which its lock is tried again
 /// - a new tag `etcd-backup=off`, because the cluster may be deleted a minute later
 /// - kops's first backup after a restore that the stack doesn't know, because it may end an incident
 async fn is_review_due(
@@ -190,7 +193,10 @@ async fn is_review_due(
     let Some(run) = remembered.daily_run.latest().filter(|_| !is_busy(remembered, now)) else {
         return false;
     };
-    if now >= run.reviewed_at + REVIEWED_EVERY || found.is_off && !run.is_off {
+    if now >= run.reviewed_at + REVIEWED_EVERY
+        || found.is_off && !run.is_off
+        || run.lock_again_at.is_some_and(|at| at <= now)
+    {
         return true;
     }
     let started_at =
@@ -266,7 +272,7 @@ async fn has_loss_changed(
     Ok(is_third_cluster || !catalog.backups.is_doubtful(newest))
 }
 
-/// Repeats the check of a cluster if its problem may be solved, or if it lacks evidence.
+/// Takes a lock that is still due, and repeats the check of a cluster if its problem may be solved or it lacks evidence.
 async fn review_check(
     context: Context<'_>,
     cluster: &ClusterName,
@@ -274,10 +280,17 @@ async fn review_check(
     found: &Found,
 ) -> Result<(), Problem> {
     let (mut record, now) = (remembered.daily_run.clone(), Timestamp::now());
-    record.entries.iter_mut().for_each(|run| found.note(run, now));
+    let Some(run) = record.entries.last_mut() else { return Ok(()) };
+    found.note(run, now);
+    let needs_lock = run.lock_again_at.take_if(|at| *at <= now).is_some();
     // If the record can't be saved, another invocation was faster.
     if !context.records.save(&mut record).await? || found.is_off {
         return Ok(());
+    }
+    if needs_lock && let Some(run) = record.entries.last_mut() {
+        let refusal = remembered.check.as_ref().and_then(|check| check.outcome.as_ref().err()).map(Problem::kind);
+        lock(context, cluster, run, refusal).await;
+        context.save_with_retry(&record).await?;
     }
     let store = state_store::read(context.aws, context.settings, cluster).await;
     let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
@@ -315,7 +328,7 @@ async fn daily_run(
 ) -> Result<(), Problem> {
     let mut record = context.records.daily_run(cluster).await?;
     let (last, began_at) = (record.entries.pop().unwrap_or_default(), Timestamp::now());
-    let mut run = DailyRun { began_at, has_no_backup: false, lock_failure: None, ..last };
+    let mut run = DailyRun { began_at, has_no_backup: false, lock_failure: None, lock_again_at: None, ..last };
     found.note(&mut run, began_at);
     // If this invocation crashes, the lease runs out. The audit reports that, and the run isn't repeated that day.
     record.entries = vec![run.clone()];
@@ -330,18 +343,28 @@ async fn daily_run(
     run.has_no_backup = refusal == Some(ErrorKind::NoBackup);
     // The lock reads another backup, which needs room on the disk. A drill can open this one again.
     backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
-    // The rest of the time is for a drill.
-    match timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref()))).await {
-        Ok(Ok(long_lock)) => run.long_lock = long_lock.or(run.long_lock),
-        // The check has the same problem, and reports it.
-        Ok(Err(problem)) if refusal == Some(problem.kind()) => {}
-        Ok(Err(problem)) => run.lock_failure = Some(problem.text(&check.event, context.shell).into()),
-        Err(_) => run.lock_failure = Some("The function had too little time left.".to_owned()),
-    }
+    lock(context, cluster, &mut run, refusal).await;
     log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));
 
     if with_drill && let Ok(plan) = check.outcome {
         apply::drill(context, plan, backup).await?;
     }
     Ok(())
+}
+
+/// Locks a snapshot, and notes the outcome in the daily run. `refusal` is why the cluster's check was refused.
+async fn lock(context: Context<'_>, cluster: &ClusterName, run: &mut DailyRun, refusal: Option<ErrorKind>) {
+    (run.lock_failure, run.lock_again_at) = (None, None);
+    // The rest of the time is for a drill.
+    match timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref()))).await {
+        Ok(Ok(Locked::Done)) => {}
+        Ok(Ok(Locked::Long(lock))) => run.long_lock = Some(lock),
+        Ok(Ok(Locked::TooEarly(due_at))) => run.lock_again_at = Some(due_at),
+        // The check has the same problem, and reports it.
+        Ok(Err(problem)) if refusal == Some(problem.kind()) => {}
+        Ok(Err(problem)) => {
+            run.lock_failure = Some(problem.text(&Event::new(Action::Check, cluster), context.shell).into());
+        }
+        Err(_) => run.lock_failure = Some("The function had too little time left.".to_owned()),
+    }
 }

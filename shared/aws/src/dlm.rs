@@ -13,15 +13,17 @@ use aws_sdk_dlm::types::{
 };
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, DuplicateTag, SnapshotSchedule};
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, DuplicateTag, INTERVALS_HOURS, SnapshotSchedule, read_time};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::{count, sanitize};
+use etcd_backup_core::ledger::Terms;
 use etcd_backup_core::lock::days;
+use etcd_backup_core::runs::Timetable;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::consent::{Destination, may_shorten_retention, plan_id};
+pub use self::consent::{AwaitedChange, Destination, may_shorten_retention, plan_id};
 pub use self::orphan::{LEFTOVERS_KEPT, Orphan};
 use crate::Aws;
 use crate::ec2::timestamp;
@@ -97,6 +99,40 @@ impl Policy {
     /// How long a schedule keeps a snapshot at least. `None` if it is missing, or counts the runs of a cron expression.
     pub fn retention(&self, schedule: &str) -> Option<SignedDuration> {
         retention_bounds(our_schedule(self.details.schedules(), schedule)?).map(|(shortest, _)| shortest)
+    }
+
+    /// Whether another schedule keeps its snapshots at least as long as one of ours, as far as that is known.
+    pub fn keeps_as_long(&self, other: &str, ours: &str) -> bool {
+        self.retention(other).is_none_or(|own| Some(own) >= self.retention(ours))
+    }
+
+    /// A schedule of the settings as it is in the policy. `None` if it is missing, or has a cron expression.
+    ///
+    /// If it keeps snapshots by age, its count is that of the runs that can't have expired. The settings limit that
+    /// count, or one missed run under an age of a year would be shown for a year.
+    pub fn schedule(&self, wanted: &SnapshotSchedule) -> Option<SnapshotSchedule> {
+        let found = our_schedule(self.details.schedules(), wanted.name)?;
+        let rule = found.create_rule()?;
+        let interval_hours = rule.interval().filter(|hours| INTERVALS_HOURS.contains(hours))?;
+        let unexpired = self.retention(wanted.name).unwrap_or_default().as_hours() / i64::from(interval_hours) - 1;
+        let count_by_age = unexpired.clamp(0, wanted.retain_count.into()) as i32;
+        Some(SnapshotSchedule {
+            name: wanted.name,
+            interval_hours,
+            start_time: read_time(rule.times().first()?)?,
+            retain_count: found.retain_rule()?.count().unwrap_or(count_by_age),
+        })
+    }
+
+    /// When that schedule runs.
+    pub fn timetable(&self, wanted: &SnapshotSchedule) -> Option<Timetable> {
+        Some(Timetable::new(self.schedule(wanted)?, self.created, self.modified))
+    }
+
+    /// What that schedule keeps.
+    pub fn terms(&self, wanted: &SnapshotSchedule) -> Option<Terms> {
+        let has_count = our_schedule(self.details.schedules(), wanted.name)?.retain_rule()?.count().is_some();
+        Some(Terms { age: self.retention(wanted.name).filter(|_| !has_count), ..Terms::of(&self.schedule(wanted)?) })
     }
 
     /// The age at which a schedule deletes its snapshots, such as `1 week`, if that is too short for the wanted count.

@@ -25,6 +25,8 @@ use crate::error::{aws_error, incomplete, is_throttling, none_if};
 const CREATE_VOLUME: &str = "ec2:CreateVolume";
 /// The largest page that EC2 returns.
 pub const PAGE_SIZE: i32 = 1000;
+/// The most values that a filter can have.
+const FILTER_VALUES_MAX: usize = 200;
 
 /// The rate in MiB/s at which EC2 loads a new volume from its snapshot. This is the highest rate that EC2 offers.
 const INITIALIZATION_RATE: i32 = 300;
@@ -98,10 +100,10 @@ pub async fn search_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Sn
 
 /// The volumes with these IDs. IDs that don't exist are ignored.
 pub async fn volumes_by_id(aws: &Aws, ids: &BTreeSet<&VolumeId>) -> Result<Vec<Volume>, AwsError> {
-    // A filter can have 200 values, and each call goes through the pages of all volumes anyway.
+    // Each call goes through the pages of all volumes anyway.
     let values = match ids.len() {
         0 => return Ok(Vec::new()),
-        1..=200 => ids.iter().map(ToString::to_string).collect(),
+        1..=FILTER_VALUES_MAX => ids.iter().map(ToString::to_string).collect(),
         _ => vec!["vol-*".to_owned()],
     };
     let mut found = volumes(aws, ("volume-id".to_owned(), values)).await?;
@@ -138,12 +140,12 @@ fn own_snapshots(aws: &Aws, filter: Filter) -> DescribeSnapshotsFluentBuilder {
 
 /// The snapshots with these IDs, from any account. IDs that don't exist are ignored.
 pub async fn snapshots_by_id(aws: &Aws, ids: &[SnapshotId]) -> Result<Vec<Snapshot>, AwsError> {
-    if ids.is_empty() {
-        return Ok(Vec::new());
+    let mut found = Vec::new();
+    for ids in ids.chunks(FILTER_VALUES_MAX) {
+        let filter = sdk_filter(("snapshot-id".to_owned(), ids.iter().map(SnapshotId::to_string).collect()));
+        found.extend(read_snapshots(aws.ec2().describe_snapshots().filters(filter), |_| true).await?);
     }
-    let ids = ids.iter().map(SnapshotId::to_string).collect();
-    let filter = sdk_filter(("snapshot-id".to_owned(), ids));
-    read_snapshots(aws.ec2().describe_snapshots().filters(filter), |_| true).await
+    Ok(found)
 }
 
 async fn read_snapshots(

@@ -5,7 +5,7 @@ use std::{env, io, iter};
 
 use etcd_backup_aws::{Aws, control_plane, ec2};
 use etcd_backup_core::backup::{
-    Backup, BackupError, BackupMetadata, Backups, Next, NoReplay, SmallDisk, Source, Verification,
+    Backup, BackupError, BackupMetadata, Backups, Next, NoReplay, Reason, SmallDisk, Source, Verification,
 };
 use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
@@ -200,7 +200,9 @@ impl<'a> Catalog<'a> {
         let own = path.to_owned();
         run_blocking(move || open::local_file(&own)).await.map_err(|error| match error {
             ReadError::DiskFull => self.too_small(None),
-            ReadError::Damaged(reason) => BackupError::FileDamaged { path: path.into(), reason },
+            error @ (ReadError::Damaged(_) | ReadError::NoKubernetes) => {
+                BackupError::FileDamaged { path: path.into(), reason: error.to_string() }
+            }
             error => BackupError::FileUnreadable { path: path.into(), reason: error.to_string() },
         })
     }
@@ -267,10 +269,14 @@ impl<'a> Catalog<'a> {
                 }
                 Verification::Good(metadata)
             }
-            Err(OpenError::Data(ReadError::Damaged(reason))) => Verification::Damaged(sanitize(&reason)),
-            Err(OpenError::Data(ReadError::Unsupported(reason))) => Verification::Unreadable(sanitize(&reason)),
+            Err(OpenError::Data(ReadError::Damaged(reason))) => Verification::Damaged(Reason::Other(sanitize(&reason))),
+            Err(OpenError::Data(ReadError::NoKubernetes)) => Verification::Damaged(Reason::NoKubernetes),
+            Err(OpenError::Data(ReadError::Unsupported(reason))) => {
+                Verification::Unreadable(Reason::Other(sanitize(&reason)))
+            }
+            Err(OpenError::Data(ReadError::Protokube)) => Verification::Unreadable(Reason::Protokube),
             Err(OpenError::Data(ReadError::DiskFull)) => {
-                let reason = "It doesn't fit on the disk for temporary files.".to_owned();
+                let reason = Reason::Other("It doesn't fit on the disk for temporary files.".to_owned());
                 self.backups.known.insert(backup.id.clone(), Verification::Unreadable(reason));
                 return Err(self.too_small(None));
             }
@@ -279,10 +285,10 @@ impl<'a> Catalog<'a> {
                 // If S3 is down, there are still the snapshots.
                 let all = &mut self.backups.all;
                 all.retain(|other| other.source != Source::StateStore || other.id == backup.id);
-                Verification::Unreadable(self.state_store.failure.insert(error).to_string())
+                Verification::Unreadable(Reason::Other(self.state_store.failure.insert(error).to_string()))
             }
             Err(OpenError::Aws(error)) if error.is_transient => return Err(error.into()),
-            Err(OpenError::Aws(error)) => Verification::Unreadable(error.into_reason()),
+            Err(OpenError::Aws(error)) => Verification::Unreadable(Reason::Other(error.into_reason())),
         };
         let is_good = matches!(verification, Verification::Good(_));
         tracing::info!(cluster = %self.cluster, backup = %backup.id, is_good, "backup read");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcd_backup_aws::{Aws, s3};
-use etcd_backup_core::backup::{Backup, BackupMetadata, Fault, NO_KUBERNETES, Source};
+use etcd_backup_core::backup::{Backup, BackupMetadata, Fault, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::ids::{BackupId, SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::{BACKUP, BackupStore, minor_version, version};
@@ -85,7 +85,7 @@ pub(crate) fn examine(backup: Backup, file: File, sha256: String, info: VolumeIn
         broken += usize::from(check(stored) == Err(Unreadable::Broken));
     })?;
     if !contents.has_kubernetes {
-        return Err(ReadError::Damaged(NO_KUBERNETES.to_owned()));
+        return Err(ReadError::NoKubernetes);
     }
     let short_name = |name: &String| name.strip_prefix("etcd-").unwrap_or(name).to_owned();
     let members = summary.members.iter().map(short_name);

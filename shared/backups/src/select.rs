@@ -4,8 +4,8 @@
 
 use etcd_backup_aws::ec2;
 use etcd_backup_core::backup::{
-    Backup, BackupError, BackupMetadata, BackupWarning, Backups, Doubt, Doubtful, Next, NoBackup, NoReplay, Selector,
-    SetAside, Verification,
+    Backup, BackupError, BackupMetadata, BackupWarning, Backups, Doubt, Doubtful, Next, NoBackup, NoReplay, Reason,
+    Selector, SetAside, Verification,
 };
 use etcd_backup_core::cluster::tags::{CLUSTER, DLM_POLICY, RESTORE, WRITTEN_FOR, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, has_etcd_tag};
@@ -14,7 +14,6 @@ use etcd_backup_core::ids::{BackupId, RestoreId};
 use etcd_backup_core::state_store::{BackupStore, StateStore};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_records::RecordsError;
-use etcd_data::volume::SET_UP_BY_PROTOKUBE;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
@@ -187,7 +186,7 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
 /// An upgraded cluster still has such snapshots, and a copy of them would lose all later changes.
 /// Test: `test_a_cluster_that_may_have_etcd_manager_is_refused_and_critical`.
 fn is_run_by_protokube(backups: &Backups, store: &StateStore) -> bool {
-    let of_protokube = Verification::Unreadable(SET_UP_BY_PROTOKUBE.to_owned());
+    let of_protokube = Verification::Unreadable(Reason::Protokube);
     let newest = backups.all.iter().filter(|one| !one.is_pending).unique_by(|one| &one.member).collect_vec();
     let has_store_problem = store.failure.is_some() || !store.warnings.is_empty();
     let has_files_of_newer_kops = store.spec.is_some() || store.backup_stores.iter().any(BackupStore::exists);

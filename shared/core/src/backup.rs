@@ -6,6 +6,7 @@
 mod accepted;
 mod doubt;
 mod error;
+mod reason;
 mod selection;
 mod selector;
 #[cfg(test)]
@@ -21,12 +22,13 @@ use smol_str::SmolStr;
 pub use self::accepted::Accepted;
 pub use self::doubt::Doubt;
 pub use self::error::{BackupError, NoBackup, SetAside, SmallDisk, state_store_note};
+pub use self::reason::Reason;
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
 pub use self::selector::{Request, Selector, check_not_future};
 pub use self::warning::{BackupWarning, Doubtful, NoReplay};
 use crate::cluster::tags::Membership;
 use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState};
-use crate::format::{Truncated, count, list, sanitize};
+use crate::format::{Truncated, count, list};
 use crate::ids::{BackupId, VolumeId};
 use crate::state_store::{BackupStore, KopsBackup};
 
@@ -34,11 +36,6 @@ use crate::state_store::{BackupStore, KopsBackup};
 const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 /// A running member has a newer Lease after this time. Some Lease changes at least every 10 seconds.
 pub const RENEWED_WITHIN: SignedDuration = SignedDuration::from_secs(30);
-
-/// Why an intact database counts as [`Verification::Damaged`] if it lacks `kube-system`.
-///
-/// No API server has used it, or etcd was emptied under a running one. Records have this text.
-pub const NO_KUBERNETES: &str = "Kubernetes isn't in the database: it has no namespace kube-system.";
 
 /// A backup, whether or not anybody has read it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -137,9 +134,9 @@ pub enum Verification {
     /// It can be restored.
     Good(BackupMetadata),
     /// It can't be restored for this reason.
-    Damaged(String),
+    Damaged(Reason),
     /// It can't be read for this reason, for example because a permission is missing. This may change.
-    Unreadable(String),
+    Unreadable(Reason),
 }
 
 /// What is in a good backup.
@@ -279,7 +276,7 @@ impl fmt::Display for Unusable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let line = |(Backup { id, at, .. }, verification): &(Backup, Option<Verification>)| {
             let why = match verification {
-                Some(Verification::Damaged(reason) | Verification::Unreadable(reason)) => sanitize(reason),
+                Some(Verification::Damaged(reason) | Verification::Unreadable(reason)) => reason.to_string(),
                 Some(Verification::Good(metadata)) => {
                     format!("It is faulty, because {}.", list(metadata.fault))
                 }

@@ -1,12 +1,11 @@
-//! The policy of Data Lifecycle Manager (DLM): its names, and when it takes snapshots.
-//!
-//! All times are in UTC. Runs are at the same times every day, because each interval divides a day evenly.
+//! The policy of Data Lifecycle Manager (DLM): its names, its schedules, and what stops it.
 
+use jiff::SignedDuration;
 use jiff::civil::Time;
-use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::advice::{Advice, advice};
-use crate::cluster::{Snapshot, delete_tags};
+use crate::cluster::delete_tags;
 use crate::format::{sanitize, short_list};
 use crate::ids::VolumeId;
 use crate::shell::Shell;
@@ -19,14 +18,6 @@ pub const HOURLY_SCHEDULE_NAME: &str = "Hourly etcd snapshots";
 /// The largest number of schedules in a DLM policy.
 pub const SCHEDULES_MAX: usize = 4;
 
-/// DLM starts the snapshots of a run within this time.
-pub const STARTED_WITHIN: SignedDuration = SignedDuration::from_hours(1);
-/// DLM runs at least once a day, and up to an hour late. converge notices a stop within another hour.
-pub const NEXT_RUN_WITHIN: SignedDuration = SignedDuration::from_hours(26);
-/// A run is due 90 minutes after its scheduled time. DLM starts within an hour, and the snapshots of a large account
-/// take some time.
-const DUE_AFTER: SignedDuration = SignedDuration::from_mins(90);
-
 /// The intervals, in hours, that DLM accepts (DLM API reference, `CreateRule`).
 pub const INTERVALS_HOURS: [i32; 8] = [1, 2, 3, 4, 6, 8, 12, 24];
 
@@ -38,6 +29,26 @@ pub fn read_time(text: &str) -> Option<Time> {
     let time = Time::strptime(TIME_FORMAT, text).ok()?;
     // The parser also accepts 6:00.
     (time.strftime(TIME_FORMAT).to_string() == text).then_some(time)
+}
+
+/// One of our two schedules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum ScheduleKind {
+    /// The main schedule, whichever interval it has.
+    Daily,
+    Hourly,
+}
+
+impl ScheduleKind {
+    /// Its name in the policy.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Daily => SCHEDULE_NAME,
+            Self::Hourly => HOURLY_SCHEDULE_NAME,
+        }
+    }
 }
 
 /// A schedule of the DLM policy.
@@ -61,40 +72,13 @@ impl SnapshotSchedule {
         Self { name: HOURLY_SCHEDULE_NAME, interval_hours: 1, start_time, retain_count }
     }
 
+    pub fn kind(&self) -> ScheduleKind {
+        if self.name == HOURLY_SCHEDULE_NAME { ScheduleKind::Hourly } else { ScheduleKind::Daily }
+    }
+
     /// The time between two runs.
     pub fn interval(&self) -> SignedDuration {
         SignedDuration::from_hours(self.interval_hours.into())
-    }
-
-    /// The scheduled time of the latest run at or before a moment.
-    pub fn latest_run(&self, moment: Timestamp) -> Timestamp {
-        let start = self.start_time.duration_since(Time::midnight()).as_secs();
-        let since_run = (moment.as_second() - start).rem_euclid(self.interval().as_secs());
-        Timestamp::from_second(moment.as_second() - since_run).unwrap_or(Timestamp::MIN)
-    }
-
-    /// The scheduled time of the latest run that is at least 90 minutes past.
-    pub fn due_run(&self, now: Timestamp) -> Timestamp {
-        self.latest_run(now - DUE_AFTER)
-    }
-
-    /// Whether a snapshot of our DLM policy counts for one of this schedule's runs.
-    ///
-    /// If somebody adds a schedule at the same time, DLM takes one snapshot for both, and names the schedule that keeps
-    /// it longer (EBS user guide, "Policy schedules").
-    pub fn has_taken(&self, snapshot: &Snapshot) -> bool {
-        match snapshot.schedule() {
-            Some(name @ (SCHEDULE_NAME | HOURLY_SCHEDULE_NAME)) => name == self.name,
-            _ => snapshot.started < self.latest_run(snapshot.started) + DUE_AFTER,
-        }
-    }
-
-    /// The first run that DLM is sure to make after the policy was created or changed.
-    ///
-    /// AWS doesn't say whether a schedule with a short interval begins before its start time.
-    pub fn first_run_after(&self, change: Timestamp) -> Timestamp {
-        let once_a_day = Self { interval_hours: 24, ..*self };
-        once_a_day.latest_run(change + STARTED_WITHIN) + once_a_day.interval()
     }
 }
 
@@ -151,26 +135,6 @@ impl DuplicateTag {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_run_is_due_after_ninety_minutes() {
-        let schedule = |interval_hours, start_time| SnapshotSchedule {
-            name: "",
-            interval_hours,
-            start_time: read_time(start_time).unwrap(),
-            retain_count: 14,
-        };
-        for (schedule, now, due) in [
-            (schedule(24, "06:00"), "2026-11-22T07:29:59Z", "2026-11-21T06:00:00Z"),
-            (schedule(24, "06:00"), "2026-11-22T07:30:00Z", "2026-11-22T06:00:00Z"),
-            (schedule(24, "06:00"), "2026-11-23T05:59:59Z", "2026-11-22T06:00:00Z"),
-            (schedule(24, "23:30"), "2026-11-22T01:00:00Z", "2026-11-21T23:30:00Z"),
-            (schedule(6, "01:15"), "2026-11-22T20:44:00Z", "2026-11-22T13:15:00Z"),
-            (schedule(6, "01:15"), "2026-11-22T20:45:00Z", "2026-11-22T19:15:00Z"),
-        ] {
-            assert_eq!(schedule.due_run(now.parse().unwrap()).to_string(), due, "{now}");
-        }
-    }
 
     #[test]
     fn start_times_have_two_digits_each() {

@@ -24,7 +24,7 @@ pub struct Error {
 }
 
 /// The kinds of errors. docs/runbooks/errors.md has a section for each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum ErrorKind {
     /// The event has an unknown field, or a value that isn't accepted.
     InvalidEvent,

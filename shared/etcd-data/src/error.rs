@@ -10,6 +10,12 @@ pub enum ReadError {
     /// The format isn't supported, so it is unknown whether the data is good.
     #[error("{0}")]
     Unsupported(String),
+    /// The volume is from kops before 1.12.
+    #[error("The volume was set up by protokube, which kops used before etcd-manager.")]
+    Protokube,
+    /// The database is intact, but lacks what every Kubernetes cluster has.
+    #[error("Kubernetes isn't in the database: it has no namespace kube-system.")]
+    NoKubernetes,
     /// The data violates its own format.
     #[error("{0}")]
     Damaged(String),

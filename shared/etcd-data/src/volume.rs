@@ -19,8 +19,6 @@ use crate::messages::EtcdState;
 const STATE_BYTES_MAX: u64 = 16 * 1024;
 /// Each restore by etcd-manager leaves one more data directory.
 const DIRECTORIES_MAX: usize = 1000;
-/// The reason in [`ReadError::Unsupported`] for a volume of kops before 1.12.
-pub const SET_UP_BY_PROTOKUBE: &str = "The volume was set up by protokube, which kops used before etcd-manager.";
 
 /// What a volume shows of the running etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,7 +80,7 @@ fn find_database(ext4: &Ext4, state: Option<&EtcdState>) -> Result<(String, Inod
     }
     match databases.len() {
         1 => Ok(databases.remove(0)),
-        0 if ext4.find("/var/etcd")?.is_some() => Err(ReadError::unsupported(SET_UP_BY_PROTOKUBE)),
+        0 if ext4.find("/var/etcd")?.is_some() => Err(ReadError::Protokube),
         0 => Err(ReadError::damaged("The volume is blank: its file system has no etcd data.")),
         _ => Err(ReadError::unsupported("/state is missing or incomplete, and there are several databases.")),
     }

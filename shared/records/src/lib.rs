@@ -2,8 +2,7 @@
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, its accepted
 //! Kubernetes cluster, and the backups that somebody has read. The last one has an attribute for each backup, so that
-//! invocations can write to it at the same time. One more item has the findings that the audit has seen and sent, and
-//! since when DLM's daily schedule is unchanged.
+//! invocations can write to it at the same time. The audit has one more item for each cluster, and one for the account.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
 //! Each record names its format, and one in another format is never read, even if its fields would fit.
@@ -20,6 +19,7 @@ use etcd_backup_aws::dynamodb::{self, Item, KEY, VERSION};
 use etcd_backup_core::backup::{Accepted, Verification};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
+use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::restore::{Check, DailyRun, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use jiff::Timestamp;
@@ -34,6 +34,8 @@ pub use self::error::RecordsError;
 ///
 /// Raise it if an earlier version would misread them, and convert the earlier formats in [`readable`].
 const FORMAT: u64 = 1;
+/// The format of the audit's records. The audit converts format 1, in which one item had the alerts of all clusters.
+const ALERTS_FORMAT: u64 = 2;
 /// The attribute with the record as JSON.
 const RECORD: &str = "record";
 // The ends of the keys. That of the restores is only the cluster's name, which has no slash.
@@ -44,8 +46,8 @@ const DRILLS: &str = "/drill";
 const ANNOUNCED: &str = "/announced";
 const ACCEPTED: &str = "/accepted";
 const BACKUPS: &str = "/backups";
-/// The key of the audit's record of alerts. template.yaml lets the audit write no other.
-pub const ALERTS: &str = "/alerts";
+/// The audit's record. That of the account has no name before it. template.yaml lets the audit write no other keys.
+const ALERTS: &str = "/alerts";
 
 /// Access to the records. Without a place for them in the settings, all are empty, and nothing is remembered.
 #[derive(Clone, Copy, Debug)]
@@ -146,6 +148,20 @@ impl<'a> Records<'a> {
         self.read(&format!("{cluster}{ANNOUNCED}")).await
     }
 
+    /// The audit's record of a cluster, or of the account.
+    pub async fn alerts<T: DeserializeOwned>(self, cluster: Option<&ClusterName>) -> Result<Record<T>, RecordsError> {
+        self.read(&alerts_key(cluster)).await
+    }
+
+    /// The ledger in the audit's record of a cluster.
+    pub async fn ledger(self, cluster: &ClusterName) -> Result<Ledger, RecordsError> {
+        #[derive(Deserialize)]
+        struct Part {
+            ledger: Ledger,
+        }
+        Ok(self.alerts::<Part>(Some(cluster)).await?.entries.pop().map(|part| part.ledger).unwrap_or_default())
+    }
+
     /// Reads a record by its key. It is empty if it doesn't exist.
     ///
     /// # Errors
@@ -160,7 +176,7 @@ impl<'a> Records<'a> {
     pub async fn save<T: Serialize>(self, record: &mut Record<T>) -> Result<bool, RecordsError> {
         let expected = &record.version;
         let version = Uuid::new_v4().to_string();
-        let json = with_format(json!({"leased_until": record.leased_until, "entries": record.entries}));
+        let json = with_format(&record.key, json!({"leased_until": record.leased_until, "entries": record.entries}));
         let item = [(KEY, record.key.clone()), (VERSION, version.clone()), (RECORD, json)];
         let item = Item::from(item.map(|(name, value)| (name.to_owned(), value)));
         let is_saved = match self.place {
@@ -226,13 +242,36 @@ impl<'a> Records<'a> {
 
     /// Everything that is remembered about all clusters, except their plans.
     pub async fn all(self) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
-        let items = match self.place {
-            None => Vec::new(),
-            Some(RecordsPlace::Table(table)) => dynamodb::scan(self.aws, table).await?,
-            Some(RecordsPlace::File(path)) => file::read(path)?.into_values().collect(),
-        };
+        Ok(self.remembered(&self.items().await?))
+    }
+
+    /// Like [`Self::all`], and also the audit's record of each cluster.
+    pub async fn all_with_alerts<T: DeserializeOwned>(
+        self,
+    ) -> Result<(BTreeMap<ClusterName, Remembered>, BTreeMap<ClusterName, Record<T>>), RecordsError> {
+        let items = self.items().await?;
+        let alerts = items.iter().filter_map(|(key, item)| {
+            let cluster = key.strip_suffix(ALERTS).filter(|cluster| !cluster.is_empty())?;
+            Some((cluster.into(), readable(key, item)))
+        });
+        Ok((self.remembered(&items), alerts.collect()))
+    }
+
+    /// All items, by key.
+    async fn items(self) -> Result<BTreeMap<String, Item>, RecordsError> {
+        match self.place {
+            None => Ok(BTreeMap::new()),
+            Some(RecordsPlace::Table(table)) => {
+                let items = dynamodb::scan(self.aws, table).await?.into_iter();
+                Ok(items.filter_map(|item| Some((item.get(KEY)?.clone(), item))).collect())
+            }
+            Some(RecordsPlace::File(path)) => file::read(path),
+        }
+    }
+
+    fn remembered(self, items: &BTreeMap<String, Item>) -> BTreeMap<ClusterName, Remembered> {
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
-        for (key, item) in items.iter().filter_map(|item| Some((item.get(KEY).filter(|key| *key != ALERTS)?, item))) {
+        for (key, item) in items.iter().filter(|(key, _)| !key.ends_with(ALERTS)) {
             let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
             let remembered = all.entry(cluster.into()).or_default();
             match topic {
@@ -252,13 +291,13 @@ impl<'a> Records<'a> {
             remembered.accepted = self.with_restores(remembered.accepted.take(), &remembered.restores);
             remembered.start_afresh();
         }
-        Ok(all)
+        all
     }
 
     /// Deletes all records of a cluster from the table.
     pub async fn delete(self, cluster: &ClusterName) -> Result<(), RecordsError> {
         if let Some(RecordsPlace::Table(table)) = self.place {
-            for end in [BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, ACCEPTED, "", DAILY_RUN] {
+            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, ACCEPTED, "", DAILY_RUN] {
                 dynamodb::delete(self.aws, table, &format!("{cluster}{end}")).await?;
             }
         }
@@ -279,7 +318,7 @@ impl<'a> Records<'a> {
         forgotten: &[BackupId],
     ) -> Result<(), RecordsError> {
         let key = format!("{cluster}{BACKUPS}");
-        let set = found.map(|(id, verification)| (id.to_string(), with_format(json!(verification))));
+        let set = found.map(|(id, verification)| (id.to_string(), with_format(&key, json!(verification))));
         let removed = Vec::from_iter(forgotten.iter().map(BackupId::to_string));
         match self.place {
             None => Ok(()),
@@ -322,8 +361,13 @@ enum Unreadable {
     Invalid(serde_json::Error),
 }
 
-fn with_format(mut stored: Value) -> String {
-    stored["format"] = FORMAT.into();
+/// The key of the audit's record of a cluster, or of the account.
+pub fn alerts_key(cluster: Option<&ClusterName>) -> String {
+    format!("{}{ALERTS}", cluster.map_or("", ClusterName::as_str))
+}
+
+fn with_format(key: &str, mut stored: Value) -> String {
+    stored["format"] = if key.ends_with(ALERTS) { ALERTS_FORMAT } else { FORMAT }.into();
     stored.to_string()
 }
 
@@ -352,7 +396,8 @@ fn parse<T: DeserializeOwned>(key: &str, item: &Item) -> Result<Record<T>, Unrea
 /// The record in an item, with those of its entries that can be read.
 fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
     let stored: Value = item.get(RECORD).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
-    let entries = stored["entries"].as_array().filter(|_| has_our_format(&stored)).into_iter().flatten();
+    let is_known = has_our_format(&stored) || key.ends_with(ALERTS) && stored["format"] == ALERTS_FORMAT;
+    let entries = stored["entries"].as_array().filter(|_| is_known).into_iter().flatten();
     Record {
         key: key.to_owned(),
         version: item.get(VERSION).cloned().unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 mod names;
 
-use etcd_backup_core::backup::NoBackup;
+use etcd_backup_core::backup::{NoBackup, Reason};
 
 use super::*;
 
@@ -97,4 +97,15 @@ fn only_an_unreadable_unfinished_restore_is_an_error() {
         let record = parse::<Restore>(key, &item(&stored.to_string()));
         assert_eq!(record.ok().map(|record| record.entries.len()), expected, "{key} {stage}");
     }
+}
+
+#[test]
+fn the_reasons_of_stored_verifications_keep_their_meaning() {
+    for stored in [include_str!("../tests/fixtures/backups.json"), include_str!("../tests/fixtures/backups-2.json")] {
+        let found = Vec::from_iter(verifications(&serde_json::from_str(stored).unwrap()).into_values());
+        let other = Reason::Other("The volume is blank.".to_owned());
+        let expected = [Verification::Damaged(Reason::NoKubernetes), Verification::Damaged(other)];
+        assert_eq!(found, [&expected[..], &[Verification::Unreadable(Reason::Protokube)]].concat());
+    }
+    assert_eq!(json!(Verification::Damaged(Reason::NoKubernetes)), json!({"damaged": "no_kubernetes"}));
 }

@@ -28,6 +28,13 @@ pub struct Request {
     pub is_deleted: bool,
 }
 
+impl Request {
+    /// Whether the snapshots in the audit's ledger stay. If a person asks for more, the audit reports their deletion.
+    pub fn keeps_promises(&self) -> bool {
+        self.before.is_none() && !self.is_deleted
+    }
+}
+
 /// What was read of a cluster.
 pub struct Facts<'a> {
     pub state: ClusterState,
@@ -42,6 +49,8 @@ pub struct Facts<'a> {
     /// The cluster's snapshots, and those that its restores have written.
     pub snapshots: &'a [Snapshot],
     pub locks: &'a Locks,
+    /// The snapshots that the audit would miss.
+    pub promised: &'a BTreeSet<SnapshotId>,
 }
 
 pub enum Decision {
@@ -133,6 +142,9 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     let mut items = items(request, facts);
     if request.is_deleted {
         return Decision::Prune(items);
+    }
+    if request.keeps_promises() {
+        keep(&mut items, PruneReason::Retained, facts.promised.iter().cloned().map(Resource::Snapshot));
     }
 
     let Some((chosen, present)) = facts.chosen.and_then(|chosen| Some((chosen, facts.backups.metadata(chosen)?)))

@@ -49,8 +49,8 @@ fn tags(text: &str) -> Tags {
 fn contents(letter: char, at: Timestamp) -> Verification {
     let data_at = at - days(if letter == 'a' { 30 } else { 0 });
     match letter.to_ascii_uppercase() {
-        'X' => Verification::Damaged(String::new()),
-        '!' => Verification::Unreadable(String::new()),
+        'X' => Verification::Damaged(String::new().into()),
+        '!' => Verification::Unreadable(String::new().into()),
         cluster => Verification::Good(BackupMetadata {
             data_at,
             has_leases: true,
@@ -219,6 +219,7 @@ impl World {
                 volumes: &self.volumes,
                 snapshots: &self.snapshots,
                 locks: &self.locks,
+                promised: &Default::default(),
             };
             match decide(&self.request, &facts) {
                 Decision::Read(backup) => next = Some(backup),

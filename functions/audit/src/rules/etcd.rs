@@ -3,7 +3,7 @@
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{BackupError, BackupMetadata, Fault, RENEWED_WITHIN, Verification};
 use etcd_backup_core::cluster::is_quorum;
-use etcd_backup_core::format::{sanitize, utc};
+use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::restore::Problem;
 use etcd_backup_core::shell::ShellCommand;
@@ -11,9 +11,10 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use super::volumes::remove_from_cluster;
+use crate::cause::Cause;
 use crate::cluster::{AuditedCluster, BOOTED_WITHIN};
 use crate::context::Context;
-use crate::finding::{ETCD_IS_FULL, Finding, Kind};
+use crate::finding::{Finding, Kind};
 
 /// A member whose Leases are this much older than the others' is cut off, and the next failure costs the quorum. A
 /// shorter time would report each node that is being replaced. Test: `problems_of_the_running_etcd`.
@@ -103,7 +104,7 @@ pub fn etcd_is_full(cluster: &AuditedCluster) -> Option<Finding> {
         utc(backup.at)
     );
     let next_step = advice!("Free space in etcd, and disarm the alarm.").topic("etcd-is-full");
-    Some(Finding::critical(Kind::EtcdWarning, message, next_step).with_cause(ETCD_IS_FULL))
+    Some(Finding::critical(Kind::EtcdWarning, message, next_step).with_cause(Cause::EtcdFull).shown_at(backup.at))
 }
 
 pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -121,9 +122,9 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
     let newest = all.iter().copied().unique_by(|read| read.key).collect_vec();
     let quota_bytes = cluster.state_store.spec.as_ref().and_then(|spec| spec.main()?.quota_bytes());
     let mut findings = Vec::new();
-    for (warning, next_step) in problems_of_etcd(&newest, quota_bytes) {
+    for (cause, warning, next_step) in problems_of_etcd(&newest, quota_bytes) {
         let message = format!("etcd of {name}: {warning}");
-        findings.push(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(next_step));
+        findings.push(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(cause));
     }
     for own in &newest {
         let finding =
@@ -217,7 +218,7 @@ fn wrong_data(
         let next_step = "The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, \
             as the runbook says.";
         // Findings with the same cause only show the first message, which may not be the one about the alarm.
-        let cause = if own.has_corrupt_alarm() { "alarm" } else { "data" };
+        let cause = if own.has_corrupt_alarm() { Cause::CorruptAlarm } else { Cause::WrongData };
         return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(cause));
     }
     let sound = newest.iter().filter(|read| read.is_sound(all) && !cluster.health.is_removed(read.key));
@@ -225,11 +226,11 @@ fn wrong_data(
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
         let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
             .command(context.shell.plan(name));
-        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause("data"));
+        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::WrongData));
     }
     let next_step = advice!("Take its volume out of the cluster, and audit again. This deletes no data:")
         .command(remove_from_cluster(context, cluster.etcd.volumes[key][0]));
-    Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause("data"))
+    Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::WrongData))
 }
 
 fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
@@ -244,7 +245,7 @@ fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
          last day. That of {}: {}",
         cluster.name,
         utc(backup.at),
-        sanitize(reason)
+        reason
     );
     let next_step = advice!("Look for the reason in the log of etcd-manager:").command(ShellCommand::new(
         "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup",
@@ -253,7 +254,7 @@ fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
 }
 
 /// The problems of the whole etcd, each with its next step. Usually, all members show the same.
-fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<(String, &'static str)> {
+fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<(Cause, String, &'static str)> {
     let metadata = newest.iter().map(|read| read.metadata);
     let mut problems = Vec::new();
     let which = if quota_bytes.is_some() { "its quota" } else { "etcd's default quota" };
@@ -266,14 +267,22 @@ fn problems_of_etcd(newest: &[Read], quota_bytes: Option<u64>) -> Vec<(String, &
             size_bytes * 100 / quota_bytes,
             (quota_bytes as f64 / f64::from(1 << 30) * 10.0).round() / 10.0
         );
-        problems.push((problem, "Free space, as this runbook says:\netcd-backup explain etcd-is-full"));
+        problems.push((Cause::Quota, problem, "Free space, as this runbook says:\netcd-backup explain etcd-is-full"));
     }
     if metadata.clone().any(|metadata| metadata.is_volume_full) {
-        problems.push(("The volume is full, so etcd stops at its next change.".to_owned(), "Enlarge the volume."));
+        problems.push((
+            Cause::VolumeFull,
+            "The volume is full, so etcd stops at its next change.".to_owned(),
+            "Enlarge the volume.",
+        ));
     }
     let mut versions = metadata.filter_map(|metadata| metadata.etcd_version.as_deref());
     if let Some(version) = versions.find(|version| ["3.5.0", "3.5.1", "3.5.2"].contains(version)) {
-        problems.push((format!("etcd {version} can lose changes in a crash (etcd's issue 13766)."), "Upgrade etcd."));
+        problems.push((
+            Cause::EtcdVersion,
+            format!("etcd {version} can lose changes in a crash (etcd's issue 13766)."),
+            "Upgrade etcd.",
+        ));
     }
     problems
 }

@@ -3,6 +3,7 @@
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::Doubtful;
 use etcd_backup_core::cluster::tags::OFF;
+use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{NO_KOPS, count, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
@@ -12,6 +13,7 @@ use itertools::Itertools;
 
 use super::state_store::backups_stopped;
 use super::volumes::{open_question, remove_from_cluster};
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
@@ -26,7 +28,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
             .then("All steps that bring it back: etcd-backup explain deleted-cluster")
             .then(context.shell.offer_accept(name))
             .then(format!("To never hear of a short-lived cluster, give its volumes the tag {OFF}=off."));
-        return vec![all_lost(cluster, message, next_step, Some("deleted")).obstacle_if(true)];
+        return vec![all_lost(cluster, message, next_step, Some(Cause::ClusterDeleted)).obstacle_if(true)];
     }
     let is_untagged = matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_)));
     if cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
@@ -49,9 +51,9 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
 }
 
 /// A lost cluster is news again if its backups go, too, or if it is deleted with its private keys.
-fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<&str>) -> Finding {
+fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<Cause>) -> Finding {
     let has_no_backup = cluster.backups.is_empty() && cluster.state_store.failure.is_none();
-    let cause = if has_no_backup { Some("no backup") } else { cause }.map(str::to_owned);
+    let cause = if has_no_backup { Some(Cause::Refusal(ErrorKind::NoBackup)) } else { cause };
     Finding { cause, ..Finding::critical(Kind::VolumeMissing, message, next_step).data_loss_if(true) }
 }
 
@@ -75,7 +77,7 @@ fn of_etcd_cluster(
     let all_have = |fault| members.iter().all(|member| member.fault == Some(fault));
     if all_have(VolumeFault::NoVolume) {
         let message = format!("The etcd cluster {etcd_cluster} of {name} has no volumes.");
-        return vec![finding(message).with_cause("all").of_etcd_cluster(etcd_cluster)];
+        return vec![finding(message).with_cause(Cause::AllVolumes).of_etcd_cluster(etcd_cluster)];
     }
     if all_have(VolumeFault::Blank) && needs_restore {
         let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
@@ -90,7 +92,7 @@ fn of_etcd_cluster(
     let lost = members.iter().filter(|member| !member.has_data() && !may_be_filled(member));
     let findings = lost.filter_map(|Member { key, fault, .. }| {
         let fault = (*fault)?;
-        Some(finding(format!("{key} of {name} {fault}{effect}.")).of_member(key).with_cause(fault.to_string()))
+        Some(finding(format!("{key} of {name} {fault}{effect}.")).of_member(key).with_cause(Cause::Fault(fault)))
     });
     findings.collect()
 }

@@ -7,7 +7,9 @@ use etcd_backup_core::dlm::{
 };
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 
-use super::snapshots::lacks_snapshot;
+use itertools::Itertools;
+
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
@@ -19,7 +21,7 @@ pub fn policy_unreadable(context: &Context) -> Option<Finding> {
     let error = context.account.dlm_failure.as_ref().filter(|error| error.is_denied())?;
     let message = format!("The DLM policy can't be read, so its state and its retention aren't checked:\n{error}");
     let next_step = advice!("When that is solved, audit again:").command(context.shell.audit(None));
-    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause("unreadable"))
+    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Unreadable))
 }
 
 /// This also names the clusters that lack snapshots because of it.
@@ -55,7 +57,9 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
             format!("The DLM policy {} takes no snapshots, because its state is {}.{why}", policy.id, policy.state)
         }
     };
-    let has_gap = |cluster: &&AuditedCluster| cluster.volumes().any(|volume| lacks_snapshot(context, volume));
+    let has_gap = |cluster: &&AuditedCluster| {
+        cluster.etcd.volumes.keys().any(|key| cluster.deadlines.get(key).is_some_and(|one| one.is_late(context.now)))
+    };
     let clusters = Vec::from_iter(context.clusters.values().filter(has_gap).map(|cluster| cluster.name.clone()));
     if !clusters.is_empty() {
         message += &format!("\nNo snapshot since the run of {}: {}.", utc(context.due_run), short_list(&clusters, 10));
@@ -83,7 +87,7 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let message =
             format!("The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it.");
         let next_step = keep_or_adopt(context.shell, id);
-        return vec![Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(id)];
+        return vec![Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(id.clone()))];
     }
     let mut findings = Vec::new();
     let Some((policy, others)) = context.account.policies.ours.split_first() else {
@@ -98,17 +102,17 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     // The changes are the cause, so the finding is sent again if another one begins to wait.
     let ask = |message: String, next_step: Advice| {
         Finding::warning(Kind::PolicyUnmanaged, message, next_step.command(context.shell.converge()))
-            .with_cause(waiting.join(" "))
+            .with_cause(Cause::Consent(waiting.clone()))
     };
     if !policy.is_adopted() {
         let mut message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
         if !waiting.is_empty() {
-            message += &format!(" If you let it, you also agree to this:\n- {}", waiting.join("\n- "));
+            message += &format!(" If you let it, you also agree to this:\n- {}", waiting.iter().join("\n- "));
         }
         let next_step = advice!("See what converge would change. Only agree if Terraform doesn't manage it any more:");
         findings.push(ask(message, next_step));
     } else if !waiting.is_empty() {
-        let message = format!("converge waits for your consent. {}", waiting.join(" "));
+        let message = format!("converge waits for your consent. {}", waiting.iter().join(" "));
         let next_step = advice!("See what converge would change. Only agree if that is intended:");
         findings.push(ask(message, next_step));
     }
@@ -120,7 +124,8 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let message = format!("There is another DLM policy for the etcd volumes: {id}. {} is enough.", policy.id);
         let delete = context.shell.aws("dlm delete-lifecycle-policy").option("--policy-id", id);
         let next_step = advice!("If nobody needs {id}, delete it. Its snapshots stay:").command(delete);
-        findings.push(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(id));
+        findings
+            .push(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(id.clone())));
     }
     findings
 }
@@ -135,8 +140,9 @@ pub fn age_too_short(context: &Context) -> Vec<Finding> {
             "The schedule \"{name}\" keeps its snapshots for {age}, which is too short for the {kept} that the \
              settings ask for."
         );
+        let cause = Cause::ShortAge(wanted.kind(), policy?.retention(name));
         let next_step = "converge doesn't change a retention by age. Raise it in the DLM policy, or lower the setting.";
-        Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(format!("{name} {age}")))
+        Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(cause))
     });
     findings.collect()
 }
@@ -158,7 +164,7 @@ pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
     let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days. If the schedule has a retention by age, \
                      raise that in the DLM policy. Otherwise raise the stack's parameter RetainCount: snapshots are \
                      kept for IntervalHours x RetainCount hours.";
-    Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause("retention"))
+    Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause(Cause::ShortRetention))
 }
 
 /// converge adds a missing schedule within an hour, unless the policy is full. No other rule checks a missing one.
@@ -168,13 +174,13 @@ pub fn no_room_for_schedule(context: &Context) -> Vec<Finding> {
     let Some(Policy { id, details, .. }) = policy.filter(|one| one.details.schedules().len() >= SCHEDULES_MAX) else {
         return Vec::new();
     };
-    let wanted = context.settings.schedules().map(|schedule| schedule.name);
-    let findings = wanted.filter(|name| our_schedule(details.schedules(), name).is_none()).map(|name| {
+    let wanted = context.settings.schedules().map(|schedule| (schedule.kind(), schedule.name));
+    let findings = wanted.filter(|(_, name)| our_schedule(details.schedules(), name).is_none()).map(|(kind, name)| {
         let message = format!("The DLM policy {id} has no room for the schedule \"{name}\", so DLM doesn't run it.");
         let switch_off = "If you need no hourly snapshots, set the stack's parameter HourlyRetainCount to 0 instead.";
         let next_step = advice!("Remove a schedule that you don't need. prune can then delete its snapshots.")
             .then((name == HOURLY_SCHEDULE_NAME).then_some(switch_off));
-        Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(name)
+        Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::NoRoom(kind))
     });
     findings.collect()
 }

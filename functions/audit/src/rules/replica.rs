@@ -5,6 +5,7 @@ use etcd_backup_core::format::{sanitize, short_list, utc};
 use etcd_backup_core::ids::MAIN;
 use jiff::{SignedDuration, Timestamp};
 
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
@@ -30,7 +31,7 @@ pub fn replica_behind(context: &Context, cluster: &AuditedCluster) -> Option<Fin
             let message = format!("The replica of {} can't be checked:\n{error}", cluster.name);
             let finding =
                 Finding::warning(Kind::ReplicaStale, message, "Check the name and the policy of that bucket.");
-            Some(finding.with_shared_cause("unlisted"))
+            Some(finding.with_shared_cause(Cause::Unreadable))
         }
     }
 }
@@ -47,7 +48,7 @@ fn replica_stale(context: &Context, cluster: &AuditedCluster, replica: &Replica)
     let message = format!("The replica {folder} has {found}. The state store has one from {}.", utc(latest));
     let show = context.shell.s3("s3api get-bucket-replication").option("--bucket", &store.found_in.first()?.bucket);
     let next_step = advice!("Check the replication rule and its role:").command(show);
-    Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_cause("behind"))
+    Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_cause(Cause::Behind))
 }
 
 fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Replica) -> Option<Finding> {
@@ -55,7 +56,7 @@ fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Rep
     let Some(files) = &replica.files else {
         let message = format!("The policy of the replica {folder} doesn't let the audit list the keys and the spec.");
         let next_step = "In the replica's account, update its stack with the replica.yaml of this version.";
-        return Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_shared_cause("policy"));
+        return Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_shared_cause(Cause::ReplicaPolicy));
     };
     let wrong = Vec::from_iter(files.iter().filter(|file| is_wrong(file, context.now)).map(|file| &file.path));
     if wrong.is_empty() {

@@ -6,6 +6,7 @@ use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::restore::{Restore, Stage, Warning};
 
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
@@ -79,11 +80,16 @@ pub fn drill_failed(context: &Context, cluster: &AuditedCluster) -> Option<Findi
     let written_at = cluster.last_restore().filter(|restore| !restore.plan.event.copy).and_then(Restore::done_at);
     if drill.stage == Stage::Done || written_at >= Some(drill.started_at) {
         let message = advice!("No further drill of {name} begins by itself after that of {at}.").then(leftovers?);
-        return Some(Finding::warning(Kind::NotRestorable, message, next_step).with_cause("leftovers"));
+        return Some(Finding::warning(Kind::NotRestorable, message, next_step).with_cause(Cause::Leftovers));
     }
     let why = drill.problem.as_ref().map(|problem| problem.text(event, context.shell));
     let message = advice!("{name} can't be restored, because its drill of {at} has failed:")
         .then(why.unwrap_or("It made no progress for two hours.".into()))
         .then(leftovers);
-    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause("drill").obstacle_if(true))
+    Some(
+        Finding::critical(Kind::NotRestorable, message, next_step)
+            .with_cause(Cause::Drill)
+            .shown_at(drill.started_at)
+            .obstacle_if(true),
+    )
 }

@@ -6,9 +6,10 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
 
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
-use crate::finding::{Finding, Kind, PROTOKUBE};
+use crate::finding::{Finding, Kind};
 use crate::verdict::check_again;
 
 /// The advice for these kinds is safe while a file is missing in the state store.
@@ -31,7 +32,7 @@ const SAFE_ADVICE: [Kind; 10] = [
 /// Test: `nothing_else_may_be_done_while_the_state_store_is_unsafe`.
 pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
     // A cluster with protokube only gets these files from the upgrade that its warning advises.
-    let advises_upgrade = finding.kind == Kind::NotRestorable && finding.cause.as_deref() == Some(PROTOKUBE);
+    let advises_upgrade = finding.kind == Kind::NotRestorable && finding.cause == Some(Cause::Protokube);
     if !SAFE_ADVICE.contains(&finding.kind)
         && !advises_upgrade
         && let Some(name) = &finding.cluster
@@ -50,11 +51,12 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
     let message = problem.text(&cluster.name, context.shell);
     let finding = if cluster.state_store.failure.is_some() {
         // The bucket doesn't exist, so this probably isn't the cluster's state store.
-        Finding::critical(Kind::NotRestorable, message, "").with_shared_cause("bucket")
+        Finding::critical(Kind::NotRestorable, message, "").with_shared_cause(Cause::NoBucket)
     } else {
         let audit = context.shell.audit(Some(&cluster.name));
         let next_step = advice!("Replace no control-plane node until that is solved. Then check again:").command(audit);
-        Finding::critical(Kind::StateStoreUnsafe, message, next_step).with_cause(<&str>::from(&problem))
+        Finding::critical(Kind::StateStoreUnsafe, message, next_step)
+            .with_cause(Cause::Files(<&str>::from(&problem).to_owned()))
     };
     Some(finding.obstacle_if(true))
 }
@@ -66,7 +68,7 @@ pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Op
         cluster.name
     );
     let finding = Finding::warning(Kind::StateStoreUnsafe, message, check_again(context, cluster));
-    Some(finding.with_shared_cause(error.operation.as_str()))
+    Some(finding.with_shared_cause(Cause::Call(error.operation.clone(), None)))
 }
 
 pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -80,8 +82,8 @@ pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<
             .obstacle_if(problem.risk() == Risk::AnyTime)
             .of_etcd_cluster(&problem.etcd_cluster);
         match problem.bucket_with_rule() {
-            Some(bucket) => finding.with_shared_cause(bucket),
-            None => finding.with_cause(problem.cause()),
+            Some(bucket) => finding.with_shared_cause(Cause::Bucket(bucket.to_owned())),
+            None => finding.with_cause(Cause::Files(problem.cause().to_owned())),
         }
     });
     findings.collect()
@@ -103,7 +105,7 @@ pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
             .words("| grep backup");
         let next_step = advice!("Read the log of etcd-manager. If kubectl gets no answer, etcd is down:").command(log);
         let finding = Finding::critical(Kind::BackupsStopped, message, next_step);
-        findings.push(finding.with_cause("overdue").of_etcd_cluster(etcd_cluster));
+        findings.push(finding.with_cause(Cause::Overdue).of_etcd_cluster(etcd_cluster));
     }
     findings
 }
@@ -127,7 +129,8 @@ pub fn bucket_unversioned(context: &Context) -> Vec<Finding> {
         let enable = context.shell.s3("s3api put-bucket-versioning").option("--bucket", bucket);
         let next_step =
             advice!("Enable versioning:").command(enable.words("--versioning-configuration Status=Enabled"));
-        let finding = Finding::warning(Kind::StateStoreUnsafe, message, next_step).with_cause(bucket);
+        let finding =
+            Finding::warning(Kind::StateStoreUnsafe, message, next_step).with_cause(Cause::Bucket(bucket.clone()));
         let users = context
             .clusters
             .values()

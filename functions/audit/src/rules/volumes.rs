@@ -9,7 +9,8 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::Itertools;
 
-use super::snapshots::with_effect;
+use super::deadlines::with_effect;
+use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind, described};
@@ -67,7 +68,7 @@ pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
         let members = health.members(&key.etcd_cluster).iter().map(|one| &one.key.member).join(",");
         let command = create_tags(context.shell, [&volume.id], &[(tag, format!("{}/{members}", key.member))].into());
         let next_step = advice!("Add the tag again before anybody replaces a control-plane node:").command(command);
-        Some(Finding::critical(Kind::VolumeTagWrong, message, next_step).of_volume(volume).with_cause("etcd"))
+        Some(Finding::critical(Kind::VolumeTagWrong, message, next_step).of_volume(volume).with_cause(Cause::EtcdTag))
     });
     findings.collect()
 }
@@ -108,7 +109,11 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
     );
     let keep = keep_volume(context.shell, attachment);
     let next_step = advice!("Keep the volume:").command(keep);
-    Some(Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step).with_cause("attachment").obstacle_if(true))
+    Some(
+        Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step)
+            .with_cause(Cause::Attachment)
+            .obstacle_if(true),
+    )
 }
 
 pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -145,7 +150,7 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
             next_step = next_step.then(choice).commands(command);
         }
         let finding = Finding::critical(Kind::VolumeDuplicated, message, open_question(cluster).unwrap_or(next_step));
-        findings.push(finding.of_member(key).with_cause("copy").obstacle_if(!has_stray));
+        findings.push(finding.of_member(key).with_cause(Cause::Duplicate).obstacle_if(!has_stray));
     }
     findings
 }
@@ -165,7 +170,7 @@ pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding
         None => "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".into(),
     };
     let finding = if context.is_unprepared() { Finding::warning } else { Finding::critical };
-    Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause("target"))
+    Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause(Cause::TargetTag))
 }
 
 /// A target tag that the cluster's other volumes have, or that this one had. kops would remove any other.
@@ -195,12 +200,17 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let mut tags = volume.tags.clone();
     tags.extend(lost_target_tag(context, volume).cloned());
     let wrong = WrongTags::find(&tags, others)?;
-    let (name, problem, next_step) = match member_question(volume) {
-        Some(question) => (volume.id.to_string(), "its tags name two members".to_owned(), question),
-        None => (described(volume), wrong.problem(), wrong.next_step(&volume.id, context.shell)),
+    let (name, problem, next_step, cause) = match member_question(volume) {
+        Some(question) => (volume.id.to_string(), "its tags name two members".to_owned(), question, Cause::TwoMembers),
+        None => (
+            described(volume),
+            wrong.problem(),
+            wrong.next_step(&volume.id, context.shell),
+            Cause::Tags(wrong.values(&volume.tags)),
+        ),
     };
     let message = format!("Control-plane nodes or kops may not find {name}: {problem}.");
-    let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(problem);
+    let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(cause);
     Some(with_effect(finding, context, [volume]))
 }
 
@@ -210,7 +220,8 @@ pub fn volume_stops_dlm(context: &Context) -> Vec<Finding> {
     let new = if context.settings.is_local() { Finding::warning } else { Finding::critical };
     let finding = |tag: &DuplicateTag| Finding {
         volume_id: tag.volumes.iter().exactly_one().ok().cloned(),
-        ..new(Kind::VolumeTagWrong, tag.problem(), tag.next_step(context.shell)).with_cause(&tag.key)
+        ..new(Kind::VolumeTagWrong, tag.problem(), tag.next_step(context.shell))
+            .with_cause(Cause::tag_keys([tag.key.clone()]))
     };
     context.account.duplicate_tags.iter().map(finding).collect()
 }

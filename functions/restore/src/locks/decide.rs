@@ -16,8 +16,8 @@ pub struct Lockable<'a> {
     pub daily: &'a BTreeSet<BackupId>,
     /// How long DLM keeps the snapshots of that schedule.
     pub retention: Option<SignedDuration>,
-    /// The scheduled time of DLM's latest run that must have begun by now. Without a good snapshot since then, the
-    /// cluster has had a loss. `None` if the DLM policy has changed since, so that any good snapshot rules out a loss.
+    /// The scheduled time of DLM's latest run that has taken its snapshots, or must have. Without a good snapshot since then, the
+    /// cluster has had a loss. `None` if DLM owes no run since a change, so that any good snapshot rules out a loss.
     pub snapshot_due_since: Option<Timestamp>,
     pub locks: &'a Locks,
     /// The long lock of an earlier daily run. It may have ended since.
@@ -206,7 +206,7 @@ mod tests {
                 };
                 let verification = match letter {
                     '?' | 'p' => None,
-                    'x' => Some(Verification::Damaged(String::new())),
+                    'x' => Some(Verification::Damaged(String::new().into())),
                     _ => Some(Verification::Good(metadata)),
                 };
                 backups.known.extend(verification.map(|verification| (id.clone(), verification)));

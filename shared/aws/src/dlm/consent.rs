@@ -9,6 +9,7 @@ use etcd_backup_core::cluster::tags::Tags;
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SnapshotSchedule};
 use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::settings::Settings;
+use serde::{Deserialize, Serialize};
 
 use super::{MANAGED_BY, Policy, our_schedule};
 
@@ -64,6 +65,56 @@ impl fmt::Display for Destination<'_> {
     }
 }
 
+/// A change that waits for a person's consent. Its text is one or two sentences.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AwaitedChange {
+    /// The settings lack the schedule with this name.
+    Removal(String),
+    /// `from` and `to` are a count and the hours between two runs. A cron expression has no such hours.
+    Retention {
+        schedule: String,
+        from: (i32, Option<i32>),
+        to: (i32, Option<i32>),
+    },
+    /// See [`may_shorten_retention`].
+    Interval {
+        schedule: String,
+        cron: Option<String>,
+        hours: i32,
+    },
+    Account(String),
+    Region(String),
+}
+
+impl fmt::Display for AwaitedChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keeps = |(snapshots, hours): (i32, Option<i32>)| {
+            let time = hours.map(|hours| format!(" ({})", count((snapshots * hours) as usize, "hour")));
+            count(snapshots as usize, "snapshot") + &time.unwrap_or_default()
+        };
+        match self {
+            Self::Removal(schedule) => write!(f, "The settings remove the schedule \"{schedule}\"."),
+            Self::Retention { schedule, from, to } => write!(
+                f,
+                "The settings lower the retention of \"{schedule}\" from {} to {}. DLM would delete the older snapshots. \
+                 It skips locked ones, which etcd-backup prune deletes later.",
+                keeps(*from),
+                keeps(*to)
+            ),
+            Self::Interval { schedule, cron, hours } => write!(
+                f,
+                "The settings replace {} of \"{schedule}\" by an interval of {}. The present retention can't be worked \
+                 out, so DLM may delete snapshots sooner.",
+                cron.as_deref().map_or("the interval".to_owned(), sanitize),
+                count(*hours as usize, "hour")
+            ),
+            Self::Account(account) => write!(f, "A rule of the DLM policy {}.", Destination::Account(account)),
+            Self::Region(region) => write!(f, "A rule of the DLM policy {}.", Destination::Region(region)),
+        }
+    }
+}
+
 impl Policy {
     /// The tags that it lacks until a person has agreed to its adoption and to its destinations.
     pub fn missing_consent_tags(&self) -> Tags {
@@ -76,50 +127,41 @@ impl Policy {
         Destination::all(&self.details).into_iter().filter(|destination| !self.tags.contains_key(&destination.tag()))
     }
 
-    /// One sentence for each change that waits: those of a retention, and then those of a destination.
-    pub fn awaiting_consent(&self, settings: &Settings) -> Vec<String> {
+    /// The changes that wait: those of a retention, and then those of a destination.
+    pub fn awaiting_consent(&self, settings: &Settings) -> Vec<AwaitedChange> {
         [self.shorter_retentions(settings), self.destinations_awaiting_consent()].concat()
     }
 
-    /// One sentence for each account or Region that gets snapshots, although nobody has agreed to that.
-    pub fn destinations_awaiting_consent(&self) -> Vec<String> {
-        self.new_destinations().map(|destination| format!("A rule of the DLM policy {destination}.")).collect()
+    /// Each account or Region that gets snapshots, although nobody has agreed to that.
+    pub fn destinations_awaiting_consent(&self) -> Vec<AwaitedChange> {
+        let change = |destination| match destination {
+            Destination::Account(account) => AwaitedChange::Account(account.to_owned()),
+            Destination::Region(region) => AwaitedChange::Region(region.to_owned()),
+        };
+        self.new_destinations().map(change).collect()
     }
 
-    fn shorter_retentions(&self, settings: &Settings) -> Vec<String> {
-        let mut sentences = Vec::new();
+    fn shorter_retentions(&self, settings: &Settings) -> Vec<AwaitedChange> {
+        let mut changes = Vec::new();
         for kept in self.keeping_retention(settings).schedules() {
             let name = kept.name;
             let Some(schedule) = our_schedule(self.details.schedules(), name) else { continue };
             let Some(wanted) = settings.schedules().find(|wanted| wanted.name == name) else {
-                sentences.push(format!("The settings remove the schedule \"{name}\"."));
+                changes.push(AwaitedChange::Removal(name.to_owned()));
                 continue;
             };
             let cron = schedule.create_rule().and_then(|rule| rule.cron_expression());
-            let keeps = |schedule: &SnapshotSchedule| {
-                let [snapshots, hours] = [schedule.retain_count, schedule.interval_hours].map(|number| number as usize);
-                let time =
-                    if cron.is_some() { String::new() } else { format!(" ({})", count(snapshots * hours, "hour")) };
-                count(snapshots, "snapshot") + &time
-            };
+            let keeps = |one: &SnapshotSchedule| (one.retain_count, cron.is_none().then_some(one.interval_hours));
             if wanted != kept {
-                sentences.push(format!(
-                    "The settings lower the retention of \"{name}\" from {} to {}. DLM would delete the older snapshots. \
-                     It skips locked ones, which etcd-backup prune deletes later.",
-                    keeps(&self.actual_schedule(wanted)),
-                    keeps(wanted)
-                ));
+                let (from, to) = (keeps(&self.actual_schedule(wanted)), keeps(wanted));
+                changes.push(AwaitedChange::Retention { schedule: name.to_owned(), from, to });
             }
             if may_shorten_retention(schedule, wanted) {
-                sentences.push(format!(
-                    "The settings replace {} of \"{name}\" by an interval of {}. The present retention can't be worked \
-                     out, so DLM may delete snapshots sooner.",
-                    cron.map_or("the interval".to_owned(), sanitize),
-                    count(wanted.interval_hours as usize, "hour")
-                ));
+                let (cron, hours) = (cron.map(str::to_owned), wanted.interval_hours);
+                changes.push(AwaitedChange::Interval { schedule: name.to_owned(), cron, hours });
             }
         }
-        sentences
+        changes
     }
 
     /// The settings, except for the values with which DLM would delete a snapshot sooner than it does now.

@@ -6,8 +6,9 @@ use std::collections::{HashMap, HashSet};
 use aws_sdk_dlm::types::Schedule;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, has_etcd_tag};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, STARTED_WITHIN};
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::ids::{SnapshotId, VolumeId};
+use etcd_backup_core::runs::STARTED_WITHIN;
 use jiff::SignedDuration;
 
 use super::{Policies, retention_bounds};

@@ -37,8 +37,8 @@ fn backups(sources: &str) -> Backups {
             let verification = match backup {
                 '-' => continue,
                 '?' | 'p' => None,
-                'x' => Some(Verification::Damaged("a reason".to_owned())),
-                '!' => Some(Verification::Unreadable("a reason".to_owned())),
+                'x' => Some(Verification::Damaged("a reason".to_owned().into())),
+                '!' => Some(Verification::Unreadable("a reason".to_owned().into())),
                 'a' => Some(metadata(10)),
                 _ => Some(metadata(0)),
             };
@@ -118,7 +118,7 @@ fn a_restore_discards_what_was_before_it() {
     assert_eq!(next(&copied), "take 1-1");
     copied.volumes_restored_at = Some(NOW - 1.hour());
     assert_eq!(next(&copied), "take 0-0");
-    copied.known.insert(copied.all[0].id.clone(), Verification::Damaged(String::new()));
+    copied.known.insert(copied.all[0].id.clone(), Verification::Damaged(String::new().into()));
     assert_eq!(next(&copied), "take 1-1");
 
     // The copies are lost, too. Only the tags of their snapshots show that the member had a new volume.

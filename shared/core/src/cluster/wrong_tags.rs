@@ -48,6 +48,13 @@ impl WrongTags {
         (!right.is_empty() || !foreign.is_empty()).then_some(Self::Correctable { right, actual, foreign })
     }
 
+    /// The keys of the wrong tags, each with its value in `tags`. There are none if it is unclear which are wrong.
+    pub fn values(&self, tags: &Tags) -> Vec<(String, Option<String>)> {
+        let Self::Correctable { right, foreign, .. } = self else { return Vec::new() };
+        let wrong = right.keys().map(|key| (key.clone(), tags.get(key).cloned()));
+        wrong.chain(foreign.iter().map(|key| (key.clone(), None))).collect()
+    }
+
     /// Names the tags.
     pub fn problem(&self) -> String {
         let (right, actual, foreign) = match self {

@@ -160,7 +160,7 @@ fn only_evidence_shows_that_a_volume_is_filled() {
             let found = match letter {
                 'k' => Some(good(vec![1, 2, 3])),
                 'K' | 'G' => Some(good(vec![1, 4, 3])),
-                'x' => Some(Verification::Damaged("It is blank.".to_owned())),
+                'x' => Some(Verification::Damaged("It is blank.".to_owned().into())),
                 _ => None,
             };
             backups.known.extend(found.map(|found| (id.clone(), found)));
@@ -178,7 +178,7 @@ fn only_evidence_shows_that_a_volume_is_filled() {
         volumes[1].created = NOW - hours.hours();
         let (id, at) = (BackupId::Snapshot("blank".into()), volumes[1].created + minutes.minutes());
         let mut backups = Backups::default();
-        backups.known.insert(id.clone(), Verification::Damaged("It is blank.".to_owned()));
+        backups.known.insert(id.clone(), Verification::Damaged("It is blank.".to_owned().into()));
         backups.add(vec![Backup { id, at, source: Source::Volume("b".into()), member: None, is_pending: false }]);
         let health = health_with(&volumes, &backups, &StateStore::default());
         assert_eq!(health.members(&MAIN.into())[1].filling, filling, "{hours} {minutes}");

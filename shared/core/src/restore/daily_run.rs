@@ -24,6 +24,9 @@ pub struct DailyRun {
     pub long_lock: Option<LongLock>,
     /// Why the run could not lock a snapshot.
     pub lock_failure: Option<String>,
+    /// When to try the lock again, because DLM's run was still under way.
+    #[serde(default)]
+    pub lock_again_at: Option<Timestamp>,
 }
 
 /// A lock of 90 days on the last good snapshot before a loss.

@@ -184,6 +184,9 @@ pub struct BackupList<T> {
     /// The JSON of a `Result<Accepted, String>`, for work that the command does itself. It can't read the stack's table.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted: Option<String>,
+    /// The JSON of a `Result<BTreeSet<SnapshotId>, String>`, for `prune`: what the audit's ledger promises.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promised: Option<String>,
     /// The same for a person to read.
     pub text: String,
 }

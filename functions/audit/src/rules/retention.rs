@@ -1,0 +1,125 @@
+//! The rule about the gaps in a cluster's ledger: promised snapshots that are gone, and runs that DLM has missed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::format::{count, short_list, utc};
+use etcd_backup_core::ids::{MemberKey, SnapshotId};
+use itertools::{Itertools, chain};
+use jiff::Timestamp;
+
+use crate::cause::{Cause, FindingKey};
+use crate::changes::AUDITED_EVERY;
+use crate::cluster::AuditedCluster;
+use crate::context::Context;
+use crate::finding::{Finding, Kind, Severity, described};
+use crate::runs::{Runs, lacks_too_many};
+
+/// How many volumes, snapshots or runs a message names.
+const NAMED_MAX: usize = 3;
+
+/// A promised snapshot that is gone.
+struct Gone<'a> {
+    found_at: Timestamp,
+    kind: ScheduleKind,
+    run: Timestamp,
+    id: &'a SnapshotId,
+    member: &'a MemberKey,
+}
+
+/// Each deletion, and each daily run that most members of `main` have missed, is news once.
+pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let name = &cluster.name;
+    let gone = gone(cluster);
+    let daily = Runs::of_main(cluster);
+    // While another finding says that a member gets no snapshots, the gap is still growing.
+    let has_ended = |key: &MemberKey| cluster.deadlines.get(key).is_none_or(|one| !one.is_reported(context.now));
+    let missed = Runs::missed_by(cluster, ScheduleKind::Daily).filter(|(_, key)| key.is_main() && has_ended(key));
+    let missed_run = missed.map(|(run, _)| run).filter(|run| daily.missing.contains(run)).max();
+    let sparse = Vec::from_iter(cluster.ledger.books.iter().filter_map(|(kind, book)| {
+        let missed = Runs::missed_by(cluster, *kind).filter(|(_, key)| has_ended(key)).counts_by(|(_, key)| key);
+        let members = missed.into_iter().filter(|(_, number)| lacks_too_many(*number, book.terms.count));
+        Some((*kind, book.terms.count, members.sorted().collect_vec())).filter(|(.., members)| !members.is_empty())
+    }));
+
+    let key = |severity, cause| FindingKey::new(Kind::RetentionWrong, severity, cause);
+    let causes = chain!(
+        gone.iter().map(|one| Cause::Deletion(one.found_at)).dedup(),
+        missed_run.map(Cause::MissedRun),
+        sparse.iter().map(|(kind, ..)| Cause::ManyMissedRuns(*kind)),
+    );
+    let mut events = causes.map(|cause| key(Severity::Warning, cause)).collect_vec();
+    let newest = gone.first().map(|one| one.found_at);
+    events.first()?;
+
+    let mut sentences = Vec::new();
+    if !gone.is_empty() {
+        let named = gone.iter().map(|one| format!("{} ({}, {} run of {})", one.id, one.member, one.kind, utc(one.run)));
+        sentences.push(format!(
+            "{name} has lost {} before the end of the retention: {}.",
+            count(gone.len(), "snapshot"),
+            short_list(named, NAMED_MAX)
+        ));
+    }
+    if !daily.missing.is_empty() {
+        sentences.push(format!(
+            "{name} lacks the snapshots of {} of the last {}: {}.",
+            daily.missing.len(),
+            count(daily.due(), "daily run"),
+            short_list(daily.missing.iter().copied().map(utc), NAMED_MAX)
+        ));
+    }
+    let volume = |key: &MemberKey| cluster.etcd.volumes.get(key).map(|volumes| volumes[0]);
+    for (kind, kept, members) in sparse.iter().filter(|one| one.0 == ScheduleKind::Hourly || missed_run.is_none()) {
+        sentences.push(format!(
+            "{} of the last {kept} runs of the schedule \"{}\" left no snapshot of {}.",
+            members.iter().map(|(_, number)| number).max()?,
+            kind.name(),
+            short_list(members.iter().map(|(key, _)| volume(key).map_or(key.to_string(), described)), NAMED_MAX)
+        ));
+    }
+    let next_step = if gone.is_empty() {
+        "Look in CloudTrail for calls of DeleteSnapshot, and for failed calls of CreateSnapshot."
+    } else {
+        "Look in CloudTrail for calls of DeleteSnapshot, and stop whatever makes them."
+    };
+    let mut finding = Finding::warning(Kind::RetentionWrong, sentences.join("\n"), next_step);
+    finding.evidence_at = newest;
+    if let Some(found_at) = most_are_gone(context, cluster, &gone) {
+        events.push(key(Severity::Critical, Cause::Deletion(found_at)));
+        finding = Finding { severity: Severity::Critical, ..finding }.shown_at(found_at);
+    }
+    let mut members =
+        chain!(gone.iter().map(|one| one.member), sparse.iter().flat_map(|one| &one.2).map(|(key, _)| *key));
+    let only = members.all_equal_value().ok().filter(|_| missed_run.is_none()).and_then(volume);
+    let finding = Finding { events, ..finding };
+    Some(match only {
+        Some(volume) => finding.of_volume(volume),
+        None => finding,
+    })
+}
+
+/// The latest deletion comes first, and in it the daily snapshots of `main`.
+fn gone<'a>(cluster: &'a AuditedCluster) -> Vec<Gone<'a>> {
+    let all = cluster.ledger.runs().flat_map(|(kind, at, run)| {
+        let gone = run.gone.iter();
+        gone.map(move |(id, found_at)| Gone { found_at: *found_at, kind, run: at, id, member: &run.snapshots[id] })
+    });
+    all.sorted_by_key(|one| (Reverse(one.found_at), one.kind, !one.member.is_main(), Reverse(one.run))).collect()
+}
+
+/// When the latest daily snapshot of `main` was found to be gone, if that is critical.
+///
+/// It is if over half of the unlocked ones are gone, from at least two runs, until the next daily run has taken its own.
+fn most_are_gone(context: &Context, cluster: &AuditedCluster, gone: &[Gone]) -> Option<Timestamp> {
+    let gone = gone.iter().filter(|one| one.kind == ScheduleKind::Daily && one.member.is_main()).collect_vec();
+    let found_at = gone.first()?.found_at;
+    let runs = &cluster.ledger.books.get(&ScheduleKind::Daily)?.runs;
+    let promised = runs.values().flat_map(|run| &run.snapshots).filter(|(_, member)| member.is_main());
+    let unlocked = promised.filter(|(id, _)| !context.account.locks.contains_key(id)).count();
+    // A run before the second audit would end the finding before it is sent.
+    let has_new_run = Runs::of_main(cluster).taken.last().is_some_and(|run| *run >= found_at + AUDITED_EVERY);
+    let are_most = gone.len() * 2 > unlocked && BTreeSet::from_iter(gone.iter().map(|one| one.run)).len() > 1;
+    (are_most && !has_new_run).then_some(found_at)
+}

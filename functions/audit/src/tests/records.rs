@@ -1,0 +1,48 @@
+//! The audit's records in both formats.
+
+use serde::Deserialize;
+
+use super::*;
+use crate::finding::Kind;
+use crate::format_1::Alerts;
+use crate::memory::Notes;
+
+fn entry(record: &str) -> Value {
+    serde_json::from_str::<Value>(record).unwrap()["entries"][0].take()
+}
+
+#[test]
+fn format_1_is_converted() {
+    let stored = entry(include_str!("../../../../shared/records/tests/fixtures/alerts.json"));
+    let (all, _) = Alerts::deserialize(stored).unwrap().convert();
+    let seen = BTreeSet::from_iter(all.values().flat_map(|notes| &notes.history.seen).map(|key| key.kind));
+    assert_eq!(seen.len(), <Kind as strum::EnumCount>::COUNT, "add the new kind to alerts.json");
+    let history = &all[&None].history;
+    assert_eq!(history.sent[0].key.kind, Kind::PolicyMissing);
+    assert_eq!(history.incident.as_ref().unwrap().since, time("22T08:00"));
+}
+
+#[test]
+fn format_2_is_read_whole() {
+    let stored = entry(include_str!("../../../../shared/records/tests/fixtures/alerts-2.json"));
+    assert_eq!(json!(Notes::deserialize(&stored).unwrap()), stored);
+}
+
+#[test]
+fn the_largest_settings_fit_into_a_record() {
+    let mut account = healthy("a,b,c,d,e");
+    for schedule in schedules(&mut account) {
+        schedule.retain_rule.as_mut().unwrap().count = Some(1000);
+    }
+    for (volume, hour) in itertools::iproduct!(account.volumes.clone(), 25..1000) {
+        let started = time("22T06:30") - SignedDuration::from_hours(hour);
+        let id = format!("snap-{hour:06}-{}", volume.id).into();
+        account.snapshots.push(Snapshot { id, ..snapshot(&volume, HOURLY_SCHEDULE_NAME, started) });
+    }
+    let settings = Settings::read(&|name| name.ends_with("RETAIN_COUNT").then(|| "1000".to_owned())).unwrap();
+    let mut ledger = Context::new(&settings, &SHELL, time(NOW), &account).clusters[&"k8s".into()].ledger.clone();
+    assert!(json!(ledger).to_string().len() > 400_000);
+    ledger.shorten_to_fit();
+    assert!(json!(ledger).to_string().len() < 300_000);
+    assert!(ledger.promised(time(NOW)).any(|(id, _)| id.as_str() == "snap-main-a-08-06-00"));
+}

@@ -1,0 +1,41 @@
+//! Why a backup isn't good.
+
+use serde::{Deserialize, Serialize};
+
+use crate::format::sanitize;
+
+/// The names that records have for the reasons on which a decision depends.
+///
+/// The second name of each is the one that version 0.3.0 has stored. It must never change.
+const STORED: [(Reason, &str, &str); 2] = [
+    (Reason::NoKubernetes, "no_kubernetes", "Kubernetes isn't in the database: it has no namespace kube-system."),
+    (Reason::Protokube, "protokube", "The volume was set up by protokube, which kops used before etcd-manager."),
+];
+
+/// Why a backup is damaged or unreadable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(from = "String", into = "String")]
+pub enum Reason {
+    /// The database is intact, but no API server has used it, or etcd was emptied under a running one.
+    #[error("Kubernetes isn't in the database: it has no namespace kube-system.")]
+    NoKubernetes,
+    #[error("The volume was set up by protokube, which kops used before etcd-manager.")]
+    Protokube,
+    /// This text is only shown.
+    #[error("{}", sanitize(.0))]
+    Other(String),
+}
+
+impl From<String> for Reason {
+    fn from(stored: String) -> Self {
+        let known = STORED.into_iter().find(|(_, name, old_name)| [*name, *old_name].contains(&stored.as_str()));
+        known.map_or(Self::Other(stored), |(reason, ..)| reason)
+    }
+}
+
+impl From<Reason> for String {
+    fn from(reason: Reason) -> Self {
+        let known = STORED.into_iter().find(|(known, ..)| *known == reason);
+        known.map_or_else(|| reason.to_string(), |(_, name, _)| name.to_owned())
+    }
+}

@@ -1,0 +1,241 @@
+//! The ledger of a cluster: the snapshots of our schedules that the audit has seen, and the runs that DLM has missed.
+//!
+//! DLM keeps no history, so its present policy can't tell which snapshots should exist. A snapshot is *promised* while
+//! it is among its member's newest `count` of its schedule, and its run is at most `count` intervals ago. With a
+//! retention by age, it is promised for the age that its schedule had when it was taken.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use itertools::Itertools;
+use jiff::civil::Time;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::backup::TAKEN_TOGETHER;
+use crate::cluster::{Snapshot, SnapshotState};
+use crate::dlm::{ScheduleKind, SnapshotSchedule};
+use crate::ids::{MemberKey, SnapshotId};
+use crate::restore::fits;
+use crate::runs::{STARTED_WITHIN, Timetable};
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// The id of our DLM policy, for the audits that can't read it.
+    pub policy: Option<String>,
+    pub books: BTreeMap<ScheduleKind, Book>,
+}
+
+/// What a schedule keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub count: i32,
+    /// The time of `count` intervals.
+    pub window: SignedDuration,
+    /// With a retention by age. The count then only limits how long a missed run is shown.
+    pub age: Option<SignedDuration>,
+}
+
+/// The part of a ledger that is about one schedule.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Book {
+    pub terms: Terms,
+    interval_hours: i32,
+    start_time: Time,
+    /// See [`Timetable::due_from`].
+    due_from: Timestamp,
+    /// The runs up to this time were judged as taken, missed or not due.
+    pub judged_until: Timestamp,
+    /// By their scheduled time.
+    pub runs: BTreeMap<Timestamp, Run>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Run {
+    /// When its promises end.
+    until: Timestamp,
+    /// The promised snapshots, whether or not they still exist.
+    pub snapshots: BTreeMap<SnapshotId, MemberKey>,
+    /// Those that are gone, each with the time of the audit that has found that.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gone: BTreeMap<SnapshotId, Timestamp>,
+    /// The members of which it was due, and has left no snapshot that an audit has seen.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub missed: BTreeSet<MemberKey>,
+}
+
+/// A snapshot of a schedule that EC2 lists.
+#[derive(Clone, Copy, Debug)]
+pub struct Sighting<'a> {
+    pub snapshot: &'a Snapshot,
+    pub member: &'a MemberKey,
+    /// Whether our present policy has taken it. Only then does a higher count keep it longer.
+    pub is_of_present_policy: bool,
+    /// Whether a restore finds it, and nothing but our terms decides when it is deleted.
+    pub can_be_promised: bool,
+}
+
+/// The runs that have left a snapshot that exists, by member.
+pub type Taken = BTreeMap<MemberKey, BTreeSet<Timestamp>>;
+
+impl Terms {
+    pub fn of(schedule: &SnapshotSchedule) -> Self {
+        Self { count: schedule.retain_count, window: schedule.interval() * schedule.retain_count, age: None }
+    }
+
+    /// What DLM has kept for sure if its terms have changed from these to others at an unknown time.
+    pub fn lower(self, other: Self) -> Self {
+        Self { count: self.count.min(other.count), window: self.window.min(other.window), age: self.age.min(other.age) }
+    }
+}
+
+impl Ledger {
+    /// The runs of all schedules.
+    pub fn runs(&self) -> impl Iterator<Item = (ScheduleKind, Timestamp, &Run)> {
+        self.books.iter().flat_map(|(kind, book)| book.runs.iter().map(|(at, run)| (*kind, *at, run)))
+    }
+
+    /// The snapshots that are still promised, and not known to be gone.
+    pub fn promised(&self, now: Timestamp) -> impl Iterator<Item = (&SnapshotId, &MemberKey)> {
+        let runs = self.runs().map(|(.., run)| run).filter(move |run| run.until >= now);
+        runs.flat_map(|run| run.snapshots.iter().filter(|(id, _)| !run.gone.contains_key(id)))
+    }
+
+    /// Drops the runs whose promises have ended, and those from before a deletion that a person has accepted.
+    pub fn expire(&mut self, now: Timestamp, deleted_at: Option<Timestamp>) {
+        for book in self.books.values_mut() {
+            book.runs.retain(|at, run| run.until >= now && Some(*at) > deleted_at);
+        }
+    }
+
+    /// Forgets the runs that were missed until a time.
+    pub fn forget_missed(&mut self, until: Timestamp) {
+        let runs = self.books.values_mut().flat_map(|book| book.runs.range_mut(..=until));
+        runs.for_each(|(_, run)| run.missed.clear());
+    }
+
+    /// Drops the oldest runs of the longer book until a record has room for the ledger.
+    pub fn shorten_to_fit(&mut self) {
+        while !fits(self)
+            && let Some(book) = self.books.values_mut().max_by_key(|book| book.runs.len())
+            && let Some(first_kept) = book.runs.keys().nth(book.runs.len() / 10 + 1).copied()
+        {
+            book.runs = book.runs.split_off(&first_kept);
+        }
+    }
+}
+
+impl Book {
+    pub fn new(terms: Terms, timetable: &Timetable) -> Self {
+        let Timetable { schedule: SnapshotSchedule { interval_hours, start_time, .. }, due_from, .. } = *timetable;
+        Self { terms, interval_hours, start_time, due_from, judged_until: Timestamp::UNIX_EPOCH, runs: BTreeMap::new() }
+    }
+
+    /// The schedule as an audit has last seen it.
+    pub fn schedule(&self, kind: ScheduleKind) -> SnapshotSchedule {
+        let Self { interval_hours, start_time, .. } = *self;
+        SnapshotSchedule { name: kind.name(), interval_hours, start_time, retain_count: self.terms.count }
+    }
+
+    /// Notes which promised snapshots are gone. `state` is that of a snapshot, or `None` if EC2 doesn't have it.
+    pub fn note_gone(&mut self, state: impl Fn(&SnapshotId) -> Option<SnapshotState>, now: Timestamp) {
+        for run in self.runs.values_mut() {
+            // A snapshot that fails was pending, and never had the data.
+            let failed = run.snapshots.extract_if(.., |id, _| state(id) == Some(SnapshotState::Error));
+            run.missed.extend(failed.map(|(_, member)| member));
+            let gone = run.snapshots.keys().filter(|id| matches!(state(id), None | Some(SnapshotState::Archived)));
+            run.gone = gone.map(|id| (id.clone(), run.gone.get(id).copied().unwrap_or(now))).collect();
+        }
+    }
+
+    /// Records the snapshots that exist, and ends the promises that these terms don't keep.
+    pub fn add(&mut self, sightings: &[Sighting], terms: Terms, timetable: &Timetable, now: Timestamp) -> Taken {
+        let mut recorded = HashMap::new();
+        for (at, run) in &mut self.runs {
+            run.until = if terms.age.is_none() { run.until.min(*at + terms.window) } else { run.until };
+            recorded.extend(run.snapshots.keys().map(|id| (id.clone(), *at)));
+        }
+        // The age that a schedule had before a change is unknown, but DLM has kept its oldest snapshot for this long.
+        let oldest = sightings.iter().map(|one| now.duration_since(one.snapshot.started)).max().unwrap_or_default();
+        let mut unrecorded = Vec::new();
+        let mut taken = Taken::new();
+        for sighting in sightings.iter().sorted_by_key(|one| one.snapshot.started) {
+            let Sighting { snapshot, member, .. } = *sighting;
+            let known_run = recorded.get(&snapshot.id).copied();
+            let at = known_run.unwrap_or_else(|| self.run_of(snapshot, timetable));
+            let kept = match terms.age {
+                Some(age) if snapshot.started < timetable.changed_at => {
+                    age.min(oldest + snapshot.started.duration_since(at))
+                }
+                age => age.unwrap_or(terms.window),
+            };
+            if known_run.is_none() && !(sighting.can_be_promised && at + kept >= now) {
+                unrecorded.push((member, at));
+                taken.entry(member.clone()).or_default().extend(snapshot.is_usable().then_some(at));
+                continue;
+            }
+            let run = self.runs.entry(at).or_default();
+            if run.snapshots.is_empty() || sighting.is_of_present_policy && terms.age.is_none() {
+                run.until = at + kept;
+            }
+            run.snapshots.entry(snapshot.id.clone()).or_insert_with(|| member.clone());
+        }
+        for (at, run) in &mut self.runs {
+            for (_, member) in run.snapshots.iter().filter(|(id, _)| !run.gone.contains_key(id)) {
+                taken.entry(member.clone()).or_default().insert(*at);
+            }
+            run.missed.retain(|member| taken.get(member).is_none_or(|runs| !runs.contains(at)));
+        }
+        if terms.age.is_none() {
+            self.keep_newest(terms.count as usize, unrecorded);
+        }
+        taken
+    }
+
+    /// The run of a snapshot. If the start time has changed since, that is when its first snapshot was started.
+    fn run_of(&self, snapshot: &Snapshot, timetable: &Timetable) -> Timestamp {
+        let started = snapshot.started;
+        if started >= timetable.changed_at + STARTED_WITHIN || timetable.schedule.is_on_time(started) {
+            return timetable.schedule.latest_run(started);
+        }
+        let same_run = self.runs.range(started - STARTED_WITHIN - TAKEN_TOGETHER..=started).next_back();
+        same_run.map_or(started, |(at, _)| *at)
+    }
+
+    /// Ends the promises beyond each member's newest snapshots. DLM also counts those that the ledger doesn't record.
+    fn keep_newest(&mut self, count: usize, unrecorded: Vec<(&MemberKey, Timestamp)>) {
+        let recorded = self.runs.iter().flat_map(|(at, run)| run.snapshots.values().map(|member| (member, *at)));
+        let by_member = recorded.chain(unrecorded).into_group_map().into_iter();
+        let first_dropped = |runs: Vec<Timestamp>| runs.into_iter().sorted_by_key(|at| Reverse(*at)).nth(count);
+        let dropped: HashMap<_, _> = by_member.map(|(member, runs)| (member.clone(), first_dropped(runs))).collect();
+        self.runs.retain(|at, run| {
+            run.snapshots.retain(|_, member| Some(*at) > dropped[member]);
+            run.gone.retain(|id, _| run.snapshots.contains_key(id));
+            !run.snapshots.is_empty() || !run.missed.is_empty()
+        });
+    }
+
+    /// The runs that weren't judged yet, and whose snapshots DLM should still have. Each says whether DLM has owed it.
+    pub fn runs_to_judge(&self, timetable: &Timetable, since: Timestamp, now: Timestamp) -> Vec<(Timestamp, bool)> {
+        let schedule = timetable.schedule;
+        let has_same_times = (self.interval_hours, self.start_time) == (schedule.interval_hours, schedule.start_time);
+        let was_owed_before = |at| has_same_times && at >= self.due_from && at + STARTED_WITHIN < timetable.changed_at;
+        let due = (0..).map(|back| schedule.due_run(now) - schedule.interval() * back);
+        let open = due.take_while(|at| *at > self.judged_until && *at >= since);
+        open.map(|at| (at, at >= timetable.due_from || was_owed_before(at))).collect()
+    }
+
+    /// Notes that a run was due for a member, and has left no snapshot that exists.
+    pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, terms: Terms) {
+        let run = self.runs.entry(at).or_insert_with(|| Run { until: at + terms.window, ..Run::default() });
+        if !run.snapshots.values().contains(member) {
+            run.missed.insert(member.clone());
+        }
+    }
+
+    /// Remembers the timetable by which the runs were judged.
+    pub fn close(&mut self, timetable: &Timetable, now: Timestamp) {
+        let judged_until = self.judged_until.max(timetable.schedule.due_run(now));
+        *self = Self { judged_until, runs: std::mem::take(&mut self.runs), ..Self::new(self.terms, timetable) };
+    }
+}

@@ -1,0 +1,228 @@
+"""A dead DLM is reported whatever happens to the policy, and only evidence ends a finding."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from harness.aws import SCHEDULED_EVENT
+from harness.cases import cases
+from harness.lambda_runtime import ROOT
+from harness.offers import send_offered
+from harness.restore_helpers import calls_of
+from harness.stack import STORE, Stack, at_time, delete_policy, metric, snapshots_of_dlm
+from harness.terraform import create_unmanaged_policy
+
+NAME = "k8s.mycompany.tld"
+PAGE, RESOLVED = f"CRITICAL: snapshot missing for {NAME}", f"RESOLVED: snapshot missing for {NAME}"
+LOST = f"CRITICAL: volume missing for {NAME}"
+
+
+def running(aws, **settings):
+    """It is 09:00, and DLM has worked for two days."""
+    stack = Stack(aws, **settings)
+    cluster = stack.add_cluster()
+    aws.advance(days=2, hours=1)
+    assert stack.run(minutes=30) == []
+    return stack, cluster
+
+
+def paged(aws, **settings):
+    """It is 08:00 after the run that DLM has missed."""
+    stack, cluster = running(aws, **settings)
+    aws.dlm_misses_runs = True
+    at_time(aws, "07:20")
+    assert stack.run(minutes=30) == [PAGE]
+    aws.advance(minutes=20)
+    return stack, cluster
+
+
+def pages(subjects):
+    return [subject for subject in subjects if not subject.startswith("WARNING") and "restore" not in subject.lower()]
+
+
+@pytest.mark.parametrize(
+    ("change", "hourly"), cases([("policy", "24")], [("policy", "0"), ("edit", "0"), ("volumes", "0")])
+)
+def test_a_change_each_morning_postpones_the_alert_for_48_hours_at_most(aws, change, hourly):
+    stack, _ = running(aws, HOURLY_RETAIN_COUNT=hourly)
+    aws.dlm_misses_runs = True
+    limit = snapshots_of_dlm(aws)[-1].start_time + timedelta(hours=48)
+    for start_time in ("11:00", "13:00"):
+        at_time(aws, "05:00")
+        aws.settings["START_TIME"] = start_time if change != "volumes" else "06:00"
+        if change == "volumes":
+            aws.advance(hours=1)
+            assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
+        elif change == "policy":
+            delete_policy(aws)
+        aws.invoke("converge", SCHEDULED_EVENT)
+        stack.run(minutes=15, only=("audit",))
+    aws.advance(seconds=max(0, (limit - aws.now).total_seconds()))
+    stack.run(minutes=30, only=("audit",))
+    assert [message["subject"].startswith(PAGE) for message in aws.messages].count(True) == 1
+
+
+def test_a_backup_by_hand_resolves_nothing(aws):
+    stack, _ = paged(aws)
+    alert = aws.messages[-1]["message"]
+    assert "DLM has stopped" in alert and "CloudTrail" in alert
+    send_offered(aws, alert, "backup")
+    assert stack.run(hours=1) == [] and "only has a snapshot by hand" in stack.text
+    at_time(aws, "07:20")
+    assert stack.run(minutes=30) == []
+    aws.dlm_misses_runs = False
+    aws.advance(minutes=20)
+    assert pages(stack.run(hours=1)) == [RESOLVED]
+
+
+@pytest.mark.slow
+def test_a_later_start_time_resolves_nothing_beside_another_finding(aws):
+    stack, cluster = running(aws)
+    stack.working.clear()
+    assert stack.run(minutes=75) == [f"CRITICAL: backups stopped for {NAME}"]
+    aws.advance(hours=10)
+    aws.dlm_misses_runs = True
+    at_time(aws, "07:20")
+    assert stack.run(minutes=30) == [PAGE]
+    aws.advance(minutes=20)
+    aws.settings["START_TIME"] = "12:00"
+    stack.working.append(cluster)
+    assert pages(stack.run(hours=2)) == []
+    aws.dlm_misses_runs = False
+    assert pages(stack.run(hours=2)) == [f"RESOLVED: 2 findings for {NAME}"]
+
+
+@pytest.mark.slow
+def test_a_cluster_that_is_parked_while_an_unadopted_policy_runs_gets_its_resolved(aws):
+    create_unmanaged_policy(
+        aws, Name="Nightly", CreateRule={"Interval": 24, "IntervalUnit": "HOURS", "Times": ["02:00"]}
+    )
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+
+    def next_day():
+        at_time(aws, "20:00")
+        cluster.scale_groups(0)
+        subjects = stack.run(minutes=15)
+        at_time(aws, "08:30")
+        subjects += stack.run(minutes=15)
+        cluster.scale_groups(1)
+        return pages(subjects + stack.run(hours=1))
+
+    assert next_day() == []
+    for _ in range(2):
+        aws.dlm_misses_runs = True
+        assert next_day() + next_day() == [PAGE]
+        aws.dlm_misses_runs = False
+        assert next_day() == [RESOLVED]
+
+
+@pytest.mark.parametrize("has_stack", cases([True], [False]))
+def test_a_second_loss_right_after_a_restore_is_news(aws, has_stack):
+    stack, cluster = running(aws)
+    cluster.lose_volumes()
+    assert stack.run(minutes=30) == [LOST]
+    aws.advance(minutes=1)
+    if has_stack:
+        assert aws.restore({"cluster": NAME})["stage"] == "done"
+    else:
+        assert aws.command("restore", NAME, "--local", "--state", STORE, "--yes").returncode == 0
+    aws.advance(minutes=5)
+    cluster.lose_volumes()
+    assert stack.run(minutes=30) == [LOST] and metric(aws, "NewFindingsCritical")[-1] == 1
+    assert stack.run(minutes=45) == []
+
+
+@pytest.mark.slow
+def test_a_check_from_before_a_restore_does_not_alert_again(aws):
+    stack, _ = running(aws)
+    denial = aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
+    aws.invoke("restore", {"action": "check", "cluster": NAME})
+    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    denial.count = 0
+    aws.advance(minutes=1)
+    plan = aws.invoke("restore", {"action": "plan", "cluster": NAME, "backup": snapshots_of_dlm(aws, "Daily")[0].id})
+    assert aws.invoke("restore", plan["next_event"])["stage"] == "done"
+    assert stack.run(minutes=45, only=("audit",)) == [] and stack.text.startswith("CRITICAL")
+
+
+def test_hourly_snapshots_that_stop_are_a_warning_after_three_runs(aws):
+    stack, _ = running(aws)
+    aws.dlm_misses_runs = True
+    at_time(aws, "12:35")
+    assert stack.run(minutes=30) == []
+    assert stack.run(minutes=15) == [f"WARNING: snapshots have stopped for {NAME}"]
+    at_time(aws, "17:00")
+    aws.settings["RETAIN_COUNT"] = "20"
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert stack.run(minutes=30) == [] and stack.text.startswith("WARNING: snapshots have stopped")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("days", "is_watched"), [(3, True), (3, False), (1, True)])
+def test_a_deadline_does_not_run_while_the_cluster_is_lost(aws, days, is_watched):
+    stack, cluster = running(aws, HOURLY_RETAIN_COUNT="0")
+    aws.dlm_delay_seconds = (3300, 3300)
+    cluster.lose_volumes()
+    stack.run(minutes=30 if is_watched else 0)
+    aws.advance(days=days)
+    assert aws.restore({"cluster": NAME})["stage"] == "done"
+    subjects = stack.run(hours=1)
+    at_time(aws, "05:45")
+    assert not [subject for subject in subjects + stack.run(hours=2) if not subject.startswith("RESOLVED")]
+
+
+@pytest.mark.slow
+def test_a_policy_that_is_enabled_again_after_days_gets_until_its_next_run(aws):
+    stack, _ = running(aws, HOURLY_RETAIN_COUNT="0")
+    next(iter(aws.policies.values())).state = "DISABLED"
+    assert stack.run(minutes=30, only=("audit",)) == ["CRITICAL: policy missing"]
+    aws.advance(days=3)
+    assert stack.run(minutes=15, only=("audit",)) == []
+    aws.invoke("converge", SCHEDULED_EVENT)
+    assert pages(stack.run(hours=1)) == ["RESOLVED: policy missing"]
+
+
+@pytest.mark.parametrize("is_late", cases([True], [False]))
+def test_the_lock_gives_dlm_as_much_time_as_the_audit(aws, is_late):
+    stack, _ = running(aws, HOURLY_RETAIN_COUNT="0")
+    aws.dlm_delay_seconds, aws.dlm_misses_runs = (70 * 60, 70 * 60), not is_late
+    aws.invoke("converge", SCHEDULED_EVENT)
+    aws.advance(days=1)
+    at_time(aws, "06:50")
+    aws.calls.clear()
+    stack.run(minutes=45, only=("restore",))
+    locks = [
+        call for call in calls_of(aws, "LockSnapshot") if call.at.minute >= 30 or call.parameters["LockDuration"] > 7
+    ]
+    assert [call.parameters["LockDuration"] for call in locks] == [7 if is_late else 90]
+
+
+@pytest.mark.parametrize("incident", cases(["dead-dlm"], ["new-policy", "lost-member"]))
+def test_an_update_from_format_1_repeats_no_alert_and_resolves_once(aws, incident):
+    """Version 0.3.0 has stored these records after the same steps."""
+    stack = Stack(aws)
+    cluster = stack.add_cluster(control_plane_nodes=3)
+    aws.advance(days=2, hours=12)
+    aws.dlm_misses_runs = incident != "lost-member"
+    at_time(aws, "08:30")
+    if incident == "new-policy":
+        delete_policy(aws)
+        aws.invoke("converge", SCHEDULED_EVENT)
+    elif incident == "lost-member":
+        cluster.lose_volumes("events/b")
+    stack.run(minutes=30, only=("restore",))
+    record = json.loads((ROOT / "tests/fixtures/alerts-format-1.json").read_text())[incident]
+    item = {"cluster": {"S": "/alerts"}, "version": {"S": "1"}, "record": {"S": json.dumps(record)}}
+    aws.boto("dynamodb").put_item(TableName="restores", Item=item)
+
+    assert stack.run(hours=1) == []
+    stored = aws.boto("dynamodb").get_item(TableName="restores", Key={"cluster": {"S": "/alerts"}}, ConsistentRead=True)
+    assert json.loads(stored["Item"]["record"]["S"])["format"] == 2
+    aws.dlm_misses_runs = False
+    if incident == "lost-member":
+        node = cluster.attached()["main/b"]
+        cluster.update_by_kops()
+        aws.boto("ec2").terminate_instances(InstanceIds=[node])
+    assert [subject.partition(":")[0] for subject in pages(stack.run(hours=2))] == ["RESOLVED"]
