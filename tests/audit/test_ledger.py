@@ -12,7 +12,7 @@ from harness.emulated_aws import aws as emulation
 from harness.emulated_aws.ec2 import is_locked
 from harness.invariants import run_commands
 from harness.restore_helpers import ask, calls_of
-from harness.stack import Stack, at_time, metric, snapshots_of_dlm
+from harness.stack import Stack, at_time, down, metric, snapshots_of_dlm
 
 NAME = "k8s.mycompany.tld"
 WARNING = f"WARNING: retention wrong for {NAME}"
@@ -207,3 +207,66 @@ def test_a_dead_dlm_is_one_alert_and_one_resolved_although_one_item_could_not_ho
     assert [subject for subject in stack.run(minutes=45) if "snapshot missing" in subject] == [
         "RESOLVED: snapshot missing for 12 clusters"
     ]
+
+
+def test_a_failed_call_of_dlm_forgets_no_deletion_while_a_lower_count_waits_for_consent(aws):
+    stack, _ = running(aws, days=12, HOURLY_RETAIN_COUNT="0")
+    aws.settings["RETAIN_COUNT"] = "3"
+    stack.run(minutes=30)
+    delete(aws, of_days(aws, *range(8)))
+    assert stack.run(minutes=30) == [f"CRITICAL: retention wrong for {NAME}"]
+    failure = down(aws, "dlm", "GetLifecyclePolicies")
+    stack.run(minutes=15, only=("audit",))
+    failure.count = 0
+    assert stack.run(minutes=45) == [] and "retention_wrong" in stack.text
+
+
+def switch(aws, cluster, is_off):
+    ec2 = aws.boto("ec2")
+    change = ec2.create_tags if is_off else ec2.delete_tags
+    change(Resources=[*cluster.volumes.values()], Tags=[{"Key": "etcd-backup", "Value": "off"}])
+
+
+@pytest.mark.slow
+def test_the_count_may_be_lower_for_a_day_while_a_cluster_is_not_audited(aws):
+    stack, cluster = running(aws, days=15)
+    switch(aws, cluster, True)
+    for count in ("8", "14"):
+        aws.settings["RETAIN_COUNT"] = count
+        aws.plan_and_converge()
+        aws.advance(days=1)
+        stack.run(minutes=15)
+    switch(aws, cluster, False)
+    stack.run(minutes=30)
+    assert "retention_wrong" not in stack.text
+
+
+@pytest.mark.slow
+def test_a_new_cluster_does_not_miss_the_snapshots_of_one_that_was_switched_off_and_deleted(aws):
+    stack, cluster = running(aws, SNAPSHOT_LOCK="none", HOURLY_RETAIN_COUNT="0")
+    switch(aws, cluster, True)
+    stack.run(minutes=30)
+    stack.delete(cluster)
+    delete(aws, snapshots_of_dlm(aws))
+    stack.run(minutes=15)
+    aws.advance(days=2)
+    stack.create(cluster)
+    stack.run(minutes=45)
+    assert "retention_wrong" not in stack.text
+
+
+@pytest.mark.slow
+def test_a_missed_run_is_not_told_again_after_a_long_outage(aws):
+    stack, cluster = running(aws)
+    at_time(aws, "05:55")
+    aws.dlm_misses_runs = True
+    aws.advance(minutes=20)
+    aws.dlm_misses_runs = False
+    at_time(aws, "08:20")
+    assert stack.run(minutes=30) == [WARNING]
+    cluster.lose_volumes()
+    stack.run(minutes=30)
+    aws.advance(days=1)
+    stack.run(minutes=15)
+    aws.restore({"cluster": NAME})
+    assert WARNING not in stack.run(minutes=45)

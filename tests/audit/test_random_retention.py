@@ -128,7 +128,8 @@ class World:
 
     def pass_time(self, hours):
         self.advance(hours * 60 - 30)
-        is_overdue = self.aws.now >= self.last_at() + timedelta(hours=48)
+        taken_at = max((at for _, member, at, *_ in self.taken.values() if "main" in member), default=self.began_at)
+        is_overdue = self.aws.now >= taken_at + timedelta(hours=48)
         self.audit()
         self.audit()
         self.check(self.is_paged or not is_overdue, "a dead DLM is hidden")
@@ -213,7 +214,7 @@ class World:
         )
 
 
-@pytest.mark.parametrize("seed", cases(range(2), range(2, int(os.environ.get("SEEDS", "8")))))
+@pytest.mark.parametrize("seed", cases(range(2), sorted({133, *range(2, int(os.environ.get("SEEDS", "7")))})))
 def test_no_false_alert_and_no_hidden_deletion(aws, seed):
     world = World(aws, seed)
     steps = [world.set_parameter] * 4 + [world.delete_snapshots] * 4 + [world.stop_or_start_dlm] * 2

@@ -115,3 +115,8 @@ def is_due(expression: str, minute_of_day: int) -> bool:
         return minute_of_day % (int(rate[1]) * (60 if rate[2] == "hour" else 1)) == 0
     minute, hour = re.fullmatch(r"cron\((\d+) (\d+) \* \* \? \*\)", expression).groups()
     return minute_of_day == int(hour) * 60 + int(minute)
+
+
+def down(aws: Aws, service: str, operation: str, code: str = "InternalServerError", status: int = 500) -> Any:
+    """Lets an operation fail until somebody sets the `count` of the result to 0."""
+    return aws.fail(service, operation, count=10**6, code=code, status=status)

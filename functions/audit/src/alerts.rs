@@ -21,6 +21,7 @@ use crate::finding::{Finding, Severity};
 use crate::memory::{Notes, Subject};
 use crate::response::Audit;
 use crate::rules::{self, Results};
+use crate::runs;
 use crate::{text, unchecked};
 
 /// What an audit sends. It is the field `alert` of an event.
@@ -127,11 +128,8 @@ impl Sender<'_> {
             let (ledger, deadlines) = (cluster.ledger.clone(), cluster.deadlines.clone());
             return Notes { history, ledger, deadlines, awaits_snapshots: false };
         }
-        // While a cluster isn't audited, its promises stay, but no snapshot is due.
-        let mut notes = Notes { history, ledger: stored.ledger.clone(), ..Notes::default() };
-        let records = subject.as_ref().and_then(|name| context.account.records.get(name));
-        notes.ledger.expire(context.now, records.and_then(|records| records.deleted_at()));
-        notes
+        let ledger = subject.as_ref().map(|name| runs::carry_over(context, name, &stored.ledger));
+        Notes { history, ledger: ledger.unwrap_or_default(), ..Notes::default() }
     }
 
     async fn send_unconfirmed(

@@ -91,7 +91,9 @@ fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Op
         _ => {
             let created = account.policy().map(|policy| policy.created);
             let times = [last, volume_since, created, context.accepted_at(&cluster.name)];
-            Deadline::new(last, times.into_iter().flatten().max().unwrap_or(now))
+            let from = times.into_iter().flatten().max().unwrap_or(now);
+            // A deletion of the last snapshot postpones nothing.
+            Deadline::new(last, old.map_or(from, |old| old.from.min(from)))
         }
     };
 

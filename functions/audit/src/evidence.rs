@@ -85,6 +85,10 @@ impl<'a> Audited<'a> {
                 let is_unchecked = cluster.check().is_none_or(|check| check.began_at < *since);
                 lacks_store && is_unchecked || matches!(self.results.verdicts[&cluster.name], Verdict::Unknown(_))
             }
+            // The rule waits until a gap has ended.
+            Kind::RetentionWrong if !key.is_critical() => {
+                cluster.deadlines.values().any(|it| it.is_reported(self.now()))
+            }
             Kind::VolumeMissing => cluster.is_restoring() || matches!(cluster.health.state(), ClusterState::Unknown(_)),
             Kind::RestoreUnfinished | Kind::EtcdWarning | Kind::LockFailed => lacks_records,
             _ => false,

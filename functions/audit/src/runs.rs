@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use etcd_backup_core::cluster::tags::DLM_POLICY;
+use etcd_backup_core::cluster::tags::{DLM_POLICY, owner};
 use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::{ScheduleKind, SnapshotSchedule};
-use etcd_backup_core::ids::{MAIN, MemberKey};
+use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
 use etcd_backup_core::ledger::{Book, Ledger, Sighting, Taken, Terms};
 use etcd_backup_core::runs::Timetable;
+use etcd_backup_core::settings::Settings;
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
@@ -41,7 +42,7 @@ pub fn update(
         ledger.policy = account.policy().map(|policy| policy.id.clone());
     }
     let mut observed = BTreeMap::new();
-    for wanted in [settings.daily, settings.hourly.unwrap_or(settings.daily.hourly(0))] {
+    for wanted in wanted_schedules(settings) {
         let kind = wanted.kind();
         let old = ledger.books.remove(&kind);
         let in_policy = account.policy().and_then(|policy| policy.timetable(&wanted));
@@ -49,18 +50,17 @@ pub fn update(
         let terms = terms(context, &wanted, old.as_ref().map(|book| book.terms));
         let (Some(terms), Some(timetable)) = (terms, in_policy.or(remembered)) else { continue };
         let mut book = old.unwrap_or_else(|| Book::new(terms, &timetable));
-        // DLM may have applied either since the last audit. If it can't be read, it may have the settings by now.
-        let kept = if account.dlm_failure.is_some() && terms.age.is_none() {
-            terms.lower(Terms::of(&wanted))
-        } else {
-            terms.lower(book.terms)
-        };
+        // DLM may have applied either since the last audit.
+        let kept = terms.lower(book.terms);
+        // If it can't be read, it may have lower settings by now.
+        let may_keep_less =
+            account.dlm_failure.is_some() && terms.age.is_none() && kept.lower(Terms::of(&wanted)) != kept;
         book.terms = terms;
 
         let sightings = sightings(context, cluster, &timetable.schedule, ledger.policy.as_ref());
         let own = sightings.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
         let timetable = timetable.with_snapshots(own);
-        if account.absences_failure.is_none() {
+        if account.absences_failure.is_none() && !may_keep_less {
             book.note_gone(|id| context.snapshot(id).map(|snapshot| snapshot.state), now);
         }
         let mut taken = book.add(&sightings, kept, &timetable, now);
@@ -76,7 +76,8 @@ pub fn update(
         };
         for (run, is_owed) in owing.iter().flat_map(|owing| book.runs_to_judge(owing, since, now)).collect_vec() {
             for member in cluster.health.all_members().map(|member| &member.key) {
-                let is_taken = taken.get(member).is_some_and(|runs| runs.contains(&run));
+                let is_taken = taken.get(member).is_some_and(|runs| runs.contains(&run))
+                    || !is_owed && book.has_run_just_before(run, member);
                 let had_volume = cluster.volume_since(member).is_some_and(|since| since < run);
                 let is_proven = || proven_periods(&timetable.schedule, &sightings, member).any(|it| it.contains(&run));
                 if !is_taken && context.is_meant(cluster, member) && (is_owed && had_volume || is_proven()) {
@@ -95,6 +96,28 @@ pub fn update(
         ledger.books.insert(kind, book);
     }
     (ledger, observed)
+}
+
+/// The ledger of a cluster that isn't audited. Its promises stay while it has volumes, as far as DLM keeps them.
+pub fn carry_over(context: &Context, name: &ClusterName, stored: &Ledger) -> Ledger {
+    let Context { account, settings, now, .. } = *context;
+    let exists = account.volumes.iter().any(|volume| owner(&volume.tags).is_some_and(|(cluster, _)| cluster == *name));
+    let mut ledger = if exists || account.records_failure.is_some() { stored.clone() } else { Ledger::default() };
+    ledger.expire(now, account.records.get(name).and_then(|records| records.deleted_at()));
+    for wanted in wanted_schedules(settings) {
+        if let Some(mut book) = ledger.books.remove(&wanted.kind())
+            && let Some(terms) = terms(context, &wanted, Some(book.terms))
+        {
+            book.terms = terms.lower(book.terms);
+            ledger.books.insert(wanted.kind(), book);
+        }
+    }
+    ledger
+}
+
+/// The hourly schedule has the count 0 if it is off.
+fn wanted_schedules(settings: &Settings) -> [SnapshotSchedule; 2] {
+    [settings.daily, settings.hourly.unwrap_or(settings.daily.hourly(0))]
 }
 
 /// The terms of a schedule from now on. `None` if it promises nothing.

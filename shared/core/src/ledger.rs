@@ -225,6 +225,12 @@ impl Book {
         open.map(|at| (at, at >= timetable.due_from || was_owed_before(at))).collect()
     }
 
+    /// Whether a member has a run that is this one under a slightly earlier start time.
+    pub fn has_run_just_before(&self, at: Timestamp, member: &MemberKey) -> bool {
+        let mut runs = self.runs.range(at - STARTED_WITHIN..at).map(|(_, run)| run);
+        runs.any(|run| run.missed.contains(member) || run.snapshots.values().contains(member))
+    }
+
     /// Notes that a run was due for a member, and has left no snapshot that exists.
     pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, terms: Terms) {
         let run = self.runs.entry(at).or_insert_with(|| Run { until: at + terms.window, ..Run::default() });

@@ -34,7 +34,7 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     let gone = gone(cluster);
     let daily = Runs::of_main(cluster);
     // While another finding says that a member gets no snapshots, the gap is still growing.
-    let has_ended = |key: &MemberKey| cluster.deadlines.get(key).is_none_or(|one| !one.is_reported(context.now));
+    let has_ended = |key: &MemberKey| cluster.deadlines.get(key).is_some_and(|one| !one.is_reported(context.now));
     let missed = Runs::missed_by(cluster, ScheduleKind::Daily).filter(|(_, key)| key.is_main() && has_ended(key));
     let missed_run = missed.map(|(run, _)| run).filter(|run| daily.missing.contains(run)).max();
     let sparse = Vec::from_iter(cluster.ledger.books.iter().filter_map(|(kind, book)| {
