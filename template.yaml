@@ -392,7 +392,7 @@ Resources:
       # Lambda may deliver an event hours later. By then, another restore could do harm.
       EventInvokeConfig: {MaximumRetryAttempts: 0, MaximumEventAgeInSeconds: 60}
       Events:
-        # This resumes unfinished restores, checks each cluster once a day, locks snapshots, and begins drills.
+        # This resumes unfinished restores, reads backups, checks clusters, locks snapshots, and begins drills.
         EveryMinute:
           Type: ScheduleV2
           Properties:
@@ -712,7 +712,7 @@ Resources:
     Properties: {TopicArn: !Ref Alerts, Protocol: email, Endpoint: !Ref AlertEmail}
 
   # There is no alarm for restore. A person who invokes it sees the errors. It also runs on a schedule, and the audit
-  # warns after two days without its check, and reports restores that don't end. NoAudit watches the audit, because a
+  # tells when its checks have stopped, and reports restores that don't end. NoAudit watches the audit, because a
   # single failure among 96 a day does no harm.
   ScheduledFunctionFailed:
     Type: AWS::CloudWatch::Alarm

@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -79,6 +80,30 @@ def plan(aws: Aws) -> None:
         duration = min(seconds(aws.invoke, "converge", {"action": "plan"}) for _ in range(5))
         report("converge: plan in a process that runs", duration, peak_kib(aws, "converge"))
         report("  terraform plan", min(seconds(terraform, "plan") for _ in range(5)))
+
+
+def hourly_read(aws: Aws) -> None:
+    """What one read of the newest backup uses, from kops's backup and from a snapshot. `SIZE` is the database's."""
+    size, size_bytes = database_size()
+    with tempfile.TemporaryDirectory() as directory, patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)):
+        image = large_database.volume(Path(directory), size_bytes)
+        for store in ("s3://my-kops-state", "none"):
+            aws.reset()
+            cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+            cluster.write_control_files("my-kops-state")
+            aws.settings |= {"STATE_STORE": store, "DRILL_INTERVAL_DAYS": "0"}
+            cluster.back_up()
+            aws.invoke("restore", SCHEDULED_EVENT)
+            aws.advance(hours=1)
+            put_on(aws, cluster, {"main/a": image})
+            if store == "none":
+                cluster.back_up()
+            else:
+                cluster.back_up_by_kops(store)
+            aws.calls.clear()
+            duration = seconds(aws.invoke, "restore", SCHEDULED_EVENT)
+            report(f"hourly read of {size}, state store {store}", duration, peak_kib(aws, "restore"))
+            print("  calls:", dict(Counter(call.operation for call in aws.calls)))
 
 
 def restore(aws: Aws) -> None:
@@ -408,7 +433,7 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 def main() -> None:
     lambda_runtime.binary = lambda name: lambda_runtime.ROOT / "target/release" / name
     patch("harness.command.binary", lambda_runtime.binary).start()
-    parts = {part.__name__: part for part in (cold_start, plan, restore, file, audit, velero, objects, replay, history)}
+    parts = {part.__name__: part for part in (cold_start, plan, hourly_read, restore, file, audit, velero, objects, replay, history)}
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()

@@ -243,7 +243,10 @@ class Cluster:
         Returns its name.
         """
         name = f"{self._aws.now:%Y-%m-%dT%H:%M:%SZ}-000042"
-        images = {member.partition("/")[0]: self._aws.ec2.volumes[id].image for member, id in self.volumes.items()}
+        volumes = {member: self._aws.ec2.volumes[id] for member, id in self.volumes.items()}
+        # A blank volume has no etcd that could make one.
+        filled_last = sorted(volumes.items(), key=lambda pair: pair[1].image is not None)
+        images = {member.partition("/")[0]: volume.image for member, volume in filled_last}
         for etcd_cluster, image in images.items():
             self._write_backup(store, region, f"{etcd_cluster}/{name}", database_in(image), etcd)
         return name

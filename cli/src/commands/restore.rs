@@ -96,6 +96,12 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         );
         return Err(Failure::new(ErrorKind::AlreadyRestored, message));
     }
+    if let Some(why) = offered.held_because.as_ref().filter(|_| arguments.yes && arguments.id.is_none()) {
+        // The plan has left out the command that applies it.
+        ui.status(&named(&offered.cluster, &offered.restore_id, client).await?);
+        ui.note(&format!("\nThe restore has not begun, because {why}. Read the plan before you apply it."));
+        return Ok(Exit::Failed);
+    }
     if only_shows {
         ui.status(&offered);
         if arguments.id.is_some() && !arguments.dry_run {

@@ -47,8 +47,12 @@ pub struct Account {
     pub dlm_stop: Option<Stop>,
     /// The etcd volumes, all other volumes that DLM takes snapshots of, and those that restores created or replaced.
     pub volumes: Vec<Volume>,
+    /// Why the volumes are unknown.
+    pub volumes_failure: Option<AwsError>,
     /// The snapshots of etcd volumes, and all other snapshots that DLM took.
     pub snapshots: Vec<Snapshot>,
+    /// Why the snapshots are unknown.
+    pub snapshots_failure: Option<AwsError>,
     pub locks: Locks,
     /// Why the locks are unknown.
     pub locks_failure: Option<AwsError>,
@@ -56,6 +60,8 @@ pub struct Account {
     ///
     /// Nothing else may be left of a lost cluster.
     pub with_control_plane: BTreeMap<ClusterName, i32>,
+    /// Why the autoscaling groups are unknown.
+    pub groups_failure: Option<AwsError>,
     /// The records of restores and checks, and what is known about backups.
     pub records: BTreeMap<ClusterName, Remembered>,
     /// Why the records are unknown.
@@ -146,16 +152,24 @@ impl Account {
         if !is_present {
             account.memory = Memory::default();
         }
-        account.dlm_stop = account.lasting_stop(now);
+        account.dlm_stop = account.lasting_stop(now).filter(|_| account.ec2_failure().is_none());
         if !named.is_empty() {
             account.retain_clusters(named);
         }
-        account.absences_failure = account.add_unlisted_snapshots(aws, now).await.err();
+        if account.ec2_failure().is_none() {
+            account.absences_failure = account.add_unlisted_snapshots(aws, now).await.err();
+        }
+        let has_volumes = account.volumes_failure.is_none();
         let mut clusters = account.clusters(now);
         clusters.retain(|name, listed| !listed.is_off() && (listed.exists(now) || named.contains(name)));
-        let incomplete = clusters.iter().filter(|(_, listed)| listed.lacks_volume()).map(|(name, _)| name);
+        let incomplete =
+            clusters.iter().filter(|(_, listed)| has_volumes && listed.lacks_volume()).map(|(name, _)| name);
         let (state_stores, control_planes) = tokio::join!(
-            join_all(clusters.keys().map(async |name| (name.clone(), state_store::read(aws, settings, name).await))),
+            join_all(
+                clusters
+                    .keys()
+                    .map(async |name| (name.clone(), state_store::read_with_specs(aws, settings, name).await))
+            ),
             join_all(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
         );
         account.state_stores = state_stores.into_iter().collect();
@@ -220,11 +234,14 @@ impl Account {
         let mut account = Self {
             policies,
             dlm_failure,
-            volumes: volumes?,
-            snapshots: snapshots?,
+            volumes_failure: volumes.as_ref().err().cloned(),
+            volumes: volumes.unwrap_or_default(),
+            snapshots_failure: snapshots.as_ref().err().cloned(),
+            snapshots: snapshots.unwrap_or_default(),
             locks_failure: locks.as_ref().err().cloned(),
             locks: locks.unwrap_or_default(),
-            with_control_plane: with_control_plane?,
+            groups_failure: with_control_plane.as_ref().err().cloned(),
+            with_control_plane: with_control_plane.unwrap_or_default(),
             records,
             records_failure,
             ..Self::default()
@@ -291,6 +308,16 @@ impl Account {
             (name, listed)
         };
         names.into_iter().map(listed).collect()
+    }
+
+    /// Why the volumes or the snapshots are unknown. Most rules need both.
+    pub fn ec2_failure(&self) -> Option<&AwsError> {
+        self.volumes_failure.as_ref().or(self.snapshots_failure.as_ref())
+    }
+
+    /// Whether a cluster that isn't listed may still exist.
+    pub fn may_miss_clusters(&self) -> bool {
+        self.ec2_failure().is_some() || self.groups_failure.is_some() || self.records_failure.is_some()
     }
 
     /// Our DLM policy, in whichever state it is.

@@ -14,15 +14,14 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cause::FindingKey;
-use crate::changes::Evidence;
+use crate::changes::{Evidence, Incident};
 use crate::context::Context;
 use crate::evidence::Audited;
 use crate::finding::{Finding, Severity};
 use crate::memory::{Notes, Subject};
 use crate::response::Audit;
 use crate::rules::{self, Results};
-use crate::runs;
-use crate::{text, unchecked};
+use crate::{runs, sight, text, unchecked};
 
 /// What an audit sends. It is the field `alert` of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -94,19 +93,25 @@ impl Sender<'_> {
         let memory = &context.account.memory;
         let symptoms = results.symptoms.iter().into_group_map_by(|finding| &finding.cluster);
         let audited = context.clusters.keys().cloned().map(Some);
-        let known = chain!(symptoms.keys().copied(), memory.all().map(|(subject, _)| subject)).cloned();
+        let lost = memory.lost_incidents();
+        let known = chain!(symptoms.keys().copied(), memory.all().map(|(subject, _)| subject), &lost).cloned();
         let (mut all, mut new, mut unconfirmed, mut ended) =
             (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), Vec::new());
         for subject in BTreeSet::from_iter(chain!(audited, known)) {
             let own = symptoms.get(&subject).map_or(&[][..], Vec::as_slice);
             let evidence = Audited::new(context, results, subject.as_ref(), own);
             let mut notes = self.notes(&subject);
+            if lost.contains(&subject) {
+                notes.history.incident = Some(Incident::new(context.now));
+            }
             let changes = notes.history.add(&evidence);
             ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
             new.insert(subject.clone(), changes.new);
             unconfirmed.insert(subject.clone(), notes.history.unsent(evidence.found()));
             all.insert(subject, notes);
         }
+        let open = all.iter().filter(|(_, notes)| notes.history.incident.is_some());
+        all.entry(None).or_default().with_incident = open.filter_map(|(subject, _)| subject.clone()).collect();
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
         for alert in text::last_alerts(audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;
@@ -123,13 +128,18 @@ impl Sender<'_> {
     /// The stored history of a subject, with the ledger and the deadlines of this audit.
     fn notes(&self, subject: &Subject) -> Notes {
         let (context, stored) = (self.context, self.context.account.memory.of(subject));
-        let history = stored.history.clone();
+        let (history, sights) = (stored.history.clone(), sight::update(context, subject));
+        if context.account.ec2_failure().is_some() {
+            return Notes { sights, ..stored.clone() };
+        }
         if let Some(cluster) = subject.as_ref().and_then(|name| context.clusters.get(name)) {
             let (ledger, deadlines) = (cluster.ledger.clone(), cluster.deadlines.clone());
-            return Notes { history, ledger, deadlines, awaits_snapshots: false };
+            let has_only_listed = !cluster.only_listed_members().is_empty();
+            let only_listed_since = has_only_listed.then(|| stored.only_listed_since.unwrap_or(context.now));
+            return Notes { history, ledger, deadlines, sights, only_listed_since, ..Notes::default() };
         }
         let ledger = subject.as_ref().map(|name| runs::carry_over(context, name, &stored.ledger));
-        Notes { history, ledger: ledger.unwrap_or_default(), ..Notes::default() }
+        Notes { history, sights, ledger: ledger.unwrap_or_default(), ..Notes::default() }
     }
 
     async fn send_unconfirmed(

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::finding::{Kind, Severity};
+use crate::sight::Source;
 
 /// Tells the findings of one kind apart. A finding with another cause is sent again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -18,6 +19,9 @@ use crate::finding::{Kind, Severity};
 pub enum Cause {
     /// Stands for whichever cause its finding has now. See [`crate::format_1`].
     Any,
+
+    /// The stack can't read a source.
+    Blind(Source),
 
     // Volumes
     AllVolumes,
@@ -63,6 +67,7 @@ pub enum Cause {
     KmsKey,
     Leftovers,
     NoCheck,
+    OldData,
     Protokube,
     Refusal(ErrorKind),
 
@@ -70,6 +75,8 @@ pub enum Cause {
     CorruptAlarm,
     EtcdFull,
     EtcdVersion,
+    /// The members that only etcd still has.
+    ListedMembers(Vec<String>),
     Quota,
     VolumeFull,
     WrongData,
@@ -123,6 +130,9 @@ impl FindingKey {
     /// A few words for the subject of an alert. The names of some kinds only fit one severity.
     pub fn title(&self) -> String {
         let title = match (self.kind, self.severity, &self.cause) {
+            (.., Some(Cause::Blind(source))) => source.title(),
+            (.., Some(Cause::OldData)) => "no good new backups",
+            (Kind::NotRestorable, Severity::Critical, Some(Cause::NoCheck)) => Source::Checks.title(),
             (Kind::NotRestorable, Severity::Warning, _) => "restore check needs attention",
             (Kind::StateStoreUnsafe, Severity::Warning, _) => "state store needs attention",
             (Kind::SnapshotMissing, _, Some(Cause::HourlyRuns)) => "snapshots have stopped",

@@ -44,7 +44,7 @@ pub struct Sent {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Incident {
     pub since: Timestamp,
-    /// The latest critical finding of each kind that was sent.
+    /// The latest critical finding of each kind that was sent. There is none if its record was lost.
     pub findings: BTreeMap<Kind, FindingKey>,
     /// How it ends, as the last audit has seen it.
     pub end: Option<End>,
@@ -90,6 +90,12 @@ pub trait Evidence {
 pub struct Changes {
     pub new: BTreeSet<FindingKey>,
     pub ended: Option<Incident>,
+}
+
+impl Incident {
+    pub fn new(since: Timestamp) -> Self {
+        Self { since, findings: BTreeMap::new(), end: None }
+    }
 }
 
 impl Sent {
@@ -138,7 +144,7 @@ impl History {
 
         // A finding that still stands when a person accepts the cluster's data begins the next incident.
         for Sent { key, .. } in self.sent.iter().filter(|sent| sent.key.is_critical() && found.contains(&sent.key)) {
-            let incident = self.incident.get_or_insert(Incident { since: now, findings: BTreeMap::new(), end: None });
+            let incident = self.incident.get_or_insert(Incident::new(now));
             incident.findings.insert(key.kind, key.clone());
         }
 

@@ -17,6 +17,8 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::account::{Account, Listed};
+use crate::cause::Cause;
+use crate::data::Data;
 use crate::deadline::Deadline;
 use crate::runs::Observed;
 
@@ -31,7 +33,7 @@ const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 pub const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 
 /// The time between two backups of kops, unless its spec has a longer one (etcd-manager's `--backup-interval`).
-const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);
+pub const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);
 
 /// A cluster, its health and its backups.
 #[derive(Debug)]
@@ -48,8 +50,15 @@ pub struct AuditedCluster<'a> {
     pub health: Health,
     /// Whether somebody has switched it off: etcd has its data, but the autoscaling groups want no node to run it.
     pub is_stopped: bool,
+    /// Whether no autoscaling group says that it should be switched off.
+    wants_nodes: bool,
     /// Its backups that may be good, newest first.
     pub backups: Vec<Backup>,
+    pub data: Data,
+    /// Whether it may have backups that couldn't be listed.
+    pub has_unlisted_backups: bool,
+    /// Whether EC2 hasn't listed the volumes, although the autoscaling groups want nodes.
+    pub has_unlisted_volumes: bool,
     pub records: Option<&'a Remembered>,
     /// Its restores, with an idle one as it will end.
     pub restores: Record<Restore>,
@@ -73,12 +82,18 @@ impl<'a> AuditedCluster<'a> {
         let accepted = records.and_then(|records| records.accepted.clone());
         let mut backups = Backups { known, accepted, ..Backups::default() };
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
+        let present = backups.since_deletion();
+        let data = Data::new(&present, &listed.etcd, records.and_then(|records| records.check.as_ref()), now);
+        // While Auto Scaling doesn't answer, a cluster has its groups unless it was reported as deleted.
+        let sent = &account.memory.of(&Some(name.clone())).history.sent;
+        let was_deleted = sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
         let health = Health::of(&Observation {
             name: &name,
             volumes: all_volumes.clone(),
             etcd: &listed.etcd,
             nodes: &nodes,
-            has_groups: listed.desired_nodes.is_some(),
+            has_groups: listed.desired_nodes.is_some() || account.groups_failure.is_some() && !was_deleted,
+            listed_members: &data.members,
             state_store: &state_store,
             backups: &backups,
             now,
@@ -94,6 +109,10 @@ impl<'a> AuditedCluster<'a> {
         }
         let (etcd, locks) = (listed.etcd, &account.locks);
         let cluster = Self {
+            data,
+            wants_nodes: listed.desired_nodes != Some(0),
+            has_unlisted_backups: state_store.failure.is_some() || account.snapshots_failure.is_some(),
+            has_unlisted_volumes: account.volumes_failure.is_some() && listed.desired_nodes > Some(0),
             name,
             exists,
             etcd,
@@ -110,7 +129,7 @@ impl<'a> AuditedCluster<'a> {
             deadlines: BTreeMap::new(),
             locks,
         };
-        Self { backups: cluster.maybe_good(backups.since_deletion().all, now), ..cluster }
+        Self { backups: cluster.maybe_good(present.all, now), ..cluster }
     }
 
     /// Leaves out the backups that are damaged, that EC2 is still writing, or whose name is in the future.
@@ -207,6 +226,25 @@ impl<'a> AuditedCluster<'a> {
         newest
     }
 
+    /// The newest backup of the running cluster that was read, if it is bad or stale, and later than the good data.
+    ///
+    /// The volumes of a parked cluster stand still, so a stale backup only counts once its nodes have booted.
+    pub fn bad_new_backup(&self) -> Option<&Backup> {
+        let since = self.attached_since(&MAIN.into()).filter(|_| self.is_running() && self.wants_nodes)?;
+        let stale = self.data.stale.as_ref().filter(|stale| stale.at > since + BOOTED_WITHIN);
+        let bad = chain!(&self.data.damaged, stale).max_by_key(|backup| backup.at);
+        bad.filter(|bad| Some(bad.at) > self.restored_at())
+    }
+
+    /// The members of `main` that etcd counts, although they have no volume and no tag names them.
+    pub fn only_listed_members(&self) -> Vec<String> {
+        let is_known = |name: &&String| {
+            let key = MemberKey::new(MAIN, name);
+            self.etcd.volumes.contains_key(&key) || self.health.all_members().any(|member| member.key == key)
+        };
+        self.data.members.iter().filter(|name| !is_known(name)).cloned().sorted().collect()
+    }
+
     /// The lock of a backup, as EC2 shows it.
     pub fn lock(&self, backup: &Backup) -> Option<&'a Lock> {
         self.locks.get(backup.id.snapshot()?)
@@ -300,7 +338,7 @@ impl<'a> AuditedCluster<'a> {
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.
     pub fn store_problems(&self, now: Timestamp) -> Vec<BackupStoreProblem> {
-        if self.etcd.volumes.is_empty() {
+        if self.etcd.volumes.is_empty() && !(self.has_unlisted_volumes && self.data.good_at.is_some()) {
             return Vec::new();
         }
         let mut problems = Vec::new();

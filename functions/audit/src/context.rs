@@ -96,8 +96,10 @@ impl<'a> Context<'a> {
     fn update_notes(&mut self) {
         for (name, mut cluster) in mem::take(&mut self.clusters) {
             let stored = self.account.memory.of(&Some(name.clone()));
-            (cluster.ledger, cluster.schedules) = runs::update(self, &cluster, &stored.ledger);
-            cluster.deadlines = deadline::update(self, &cluster, stored);
+            if self.account.ec2_failure().is_none() {
+                (cluster.ledger, cluster.schedules) = runs::update(self, &cluster, &stored.ledger);
+                cluster.deadlines = deadline::update(self, &cluster, stored);
+            }
             self.clusters.insert(name, cluster);
         }
     }

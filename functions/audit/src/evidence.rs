@@ -8,14 +8,14 @@ use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{BackupStore, Files};
 use jiff::Timestamp;
 
-use crate::cause::FindingKey;
+use crate::cause::{Cause, FindingKey};
 use crate::changes::{AUDITED_EVERY, End, Evidence, Incident, Reading, Sent};
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
-use crate::rules::Results;
-use crate::unchecked;
+use crate::rules::{AGE_ALLOWED, Results};
 use crate::verdict::Verdict;
+use crate::{sight, unchecked};
 
 /// The evidence about a cluster, or about the account.
 pub struct Audited<'a> {
@@ -64,6 +64,12 @@ impl<'a> Audited<'a> {
     /// Whether the rule of a finding that isn't firing lacks what it needs to say that the fault is gone.
     fn is_unknown(&self, Sent { key, since, .. }: &Sent) -> bool {
         let account = self.context.account;
+        if let Some(Cause::Blind(source)) = &key.cause {
+            return !sight::is_clear(self.context, &self.name.cloned(), source);
+        }
+        if account.ec2_failure().is_some() || account.groups_failure.is_some() {
+            return true;
+        }
         let lacks_records = account.records_failure.is_some();
         let Some(cluster) = self.cluster() else {
             return if self.name.is_some() { lacks_records } else { account.dlm_failure.is_some() };
@@ -80,6 +86,9 @@ impl<'a> Audited<'a> {
                 lacks_store || used.any(is_silent)
             }
             Kind::StateStoreUnsafe => lacks_store,
+            Kind::NotRestorable if key.cause == Some(Cause::OldData) => {
+                cluster.data.good_at < Some(*since - AGE_ALLOWED)
+            }
             Kind::NotRestorable => {
                 // Until the next check, only a control file shows that etcd was emptied.
                 let is_unchecked = cluster.check().is_none_or(|check| check.began_at < *since);
@@ -122,11 +131,14 @@ impl Evidence for Audited<'_> {
         // A cluster may lack a finding because the account has one that explains it, such as a disabled DLM policy.
         let is_account_ok = !results.has_critical(None) && unchecked::of_account(context).is_empty();
         let Some(name) = self.name else {
-            return is_account_ok.then_some(End::Resolved);
+            // A lost record may have had any cluster's incident.
+            let may_be_open = incident.findings.is_empty() && results.has_any_critical();
+            return (is_account_ok && !may_be_open).then_some(End::Resolved);
         };
         let has_critical = self.found.iter().any(FindingKey::is_critical);
         let has_loss = self.found.iter().any(|key| key.is_data_loss);
         match self.cluster() {
+            _ if context.account.ec2_failure().is_some() => None,
             _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
             Some(cluster) => {
                 let is_restorable = results.verdicts[name].is_restorable() == Some(true);
@@ -137,8 +149,8 @@ impl Evidence for Audited<'_> {
                     .then_some(End::Resolved)
             }
             None if context.off.contains(name) => Some(End::Excluded),
-            // An unlisted cluster was deleted days ago, or only the records show it and they couldn't be read.
-            None => (context.account.records_failure.is_none() && !has_critical).then_some(End::Deleted),
+            // An unlisted cluster was deleted days ago, or only a source shows it that couldn't be read.
+            None => (!context.account.may_miss_clusters() && !has_critical).then_some(End::Deleted),
         }
     }
 

@@ -10,6 +10,7 @@ mod cause;
 mod changes;
 mod cluster;
 mod context;
+mod data;
 mod deadline;
 mod evidence;
 mod finding;
@@ -21,6 +22,7 @@ mod replica;
 mod response;
 mod rules;
 mod runs;
+mod sight;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -87,8 +89,15 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     // The dashboard would join a command and its event in one line.
     let shell = Shell { has_events: invocation.shell.has_events && event.widget.is_none(), ..invocation.shell.clone() };
     let context = Context::new(&settings, &shell, now, &account);
-    event.clusters.iter().try_for_each(|name| check_name(&context, name))?;
     let results = rules::run(&context);
+    match account.ec2_failure() {
+        None => event.clusters.iter().try_for_each(|name| check_name(&context, name))?,
+        // A pipeline must not pass, and the calendar would be empty.
+        Some(error) if event.widget.is_some() || event.alert != Mode::Changes && !results.has_any_critical() => {
+            return Err(error.clone().into());
+        }
+        Some(_) => {}
+    }
     if let Some(widget) = event.widget {
         return Ok(Response::Widget(calendar::html(&context, &results, widget["theme"] == "dark")));
     }
@@ -99,7 +108,9 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         let sender = alerts::Sender { aws: &aws, context: &context, results: &results, invocation: &invocation };
         let newly_sent = sender.send(event.alert, &mut audit).await?;
         // Only CloudWatch reads these lines. They come last, so that the alarm NoAudit notices alerts that keep failing.
-        if !settings.is_local() {
+        // So that alarm also tells of an audit that is blind, or that can't remember for how long it has been.
+        let has_worked = account.ec2_failure().is_none() && account.memory_failure.is_none();
+        if !settings.is_local() && (has_worked || newly_sent > Some(0)) {
             for line in metrics::lines(&audit, event.clusters.is_empty(), newly_sent, Timestamp::now()) {
                 println!("{line}");
             }

@@ -1,17 +1,19 @@
 //! The audit's own records: one for each cluster, and one for the account.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::restore::Record;
 use etcd_backup_records::{Records, RecordsError, alerts_key};
 use futures::{StreamExt, TryStreamExt, stream};
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::changes::History;
 use crate::deadline::Deadline;
 use crate::format_1;
+use crate::sight::Sight;
 
 /// How many records are read or written at the same time.
 const AT_ONCE: usize = 16;
@@ -19,12 +21,20 @@ const AT_ONCE: usize = 16;
 /// A cluster, or `None` for the account.
 pub type Subject = Option<ClusterName>;
 
-/// What earlier audits have noted of a cluster. The account only has a history.
+/// What earlier audits have noted of a cluster. The account has no ledger and no deadlines.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Notes {
     pub history: History,
     pub ledger: Ledger,
     pub deadlines: BTreeMap<MemberKey, Deadline>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sights: Vec<Sight>,
+    /// The first of the audits in a row that have found members which only etcd has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_listed_since: Option<Timestamp>,
+    /// For the account: the clusters with an incident. It must get a last message even if their own record is lost.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub with_incident: BTreeSet<ClusterName>,
     /// Whether format 1 had an open `snapshot_missing`. It had no deadlines.
     #[serde(skip)]
     pub awaits_snapshots: bool,
@@ -45,6 +55,8 @@ pub struct Memory {
     initial: Notes,
     /// Whether the account's record still has format 1.
     is_converted: bool,
+    /// Whether the account's record exists, and can't be read.
+    is_garbled: bool,
 }
 
 impl Memory {
@@ -65,10 +77,10 @@ impl Memory {
             Some(OfAccount::Format1(alerts)) => {
                 let (all, initial) = alerts.convert();
                 let stored = all.into_iter().map(|(subject, notes)| (subject, (notes, String::new()))).collect();
-                memory = Self { stored, initial, is_converted: true };
+                memory = Self { stored, initial, is_converted: true, is_garbled: false };
             }
             Some(OfAccount::Notes(notes)) => memory.stored.entry(None).or_default().0 = notes,
-            None => {}
+            None => memory.is_garbled = !version.is_empty(),
         }
         memory.stored.entry(None).or_default().1 = version;
         Ok(memory)
@@ -88,6 +100,14 @@ impl Memory {
 
     pub fn of(&self, subject: &Subject) -> &Notes {
         self.stored.get(subject).map_or(&self.initial, |(notes, _)| notes)
+    }
+
+    /// The subjects that may have had an incident which their record no longer shows.
+    pub fn lost_incidents(&self) -> BTreeSet<Subject> {
+        let lost = self.of(&None).with_incident.iter().cloned().map(Some);
+        // An audit that has ended an incident may have failed to save the account's record afterwards.
+        let lost = lost.filter(|subject| *self.of(subject) == Notes::default());
+        lost.chain(self.is_garbled.then_some(None)).collect()
     }
 
     /// Whether an audit has recorded the ledger of a cluster.

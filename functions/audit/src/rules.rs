@@ -10,6 +10,7 @@
 mod deadlines;
 mod etcd;
 mod losses;
+mod old_data;
 mod policy;
 mod replica;
 mod restores;
@@ -26,10 +27,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::ids::ClusterName;
 use itertools::chain;
 
+pub use self::old_data::AGE_ALLOWED;
 use crate::context::Context;
 use crate::finding::{self, Finding, Severity};
-use crate::locks;
 use crate::verdict::{self, Verdict};
+use crate::{locks, sight};
 
 pub struct Results {
     pub verdicts: BTreeMap<ClusterName, Verdict>,
@@ -40,6 +42,10 @@ pub struct Results {
 }
 
 impl Results {
+    pub fn has_any_critical(&self) -> bool {
+        self.findings.iter().any(|one| one.severity == Severity::Critical)
+    }
+
     /// Whether a cluster has a critical finding. `None` stands for the account.
     pub fn has_critical(&self, cluster: Option<&ClusterName>) -> bool {
         self.symptoms.iter().any(|one| one.severity == Severity::Critical && one.cluster.as_ref() == cluster)
@@ -49,6 +55,7 @@ impl Results {
 pub fn run(context: &Context) -> Results {
     let mut symptoms = all_rules(context);
     symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
+    symptoms.retain(|finding| sight::is_founded(context, finding));
     let blocked =
         BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));
     let mut verdicts = BTreeMap::new();
@@ -57,7 +64,8 @@ pub fn run(context: &Context) -> Results {
         verdicts.insert(name.clone(), verdict);
         symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
     }
-    symptoms.extend(surplus::orphans_pile_up(context, &symptoms));
+    symptoms
+        .extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(|it| sight::is_founded(context, it)));
     for finding in &mut symptoms {
         state_store::hold_back_advice(context, finding);
     }
@@ -85,6 +93,8 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         stack::cluster_missing(context),
         stack::subscriber_missing(context),
         stack::records_unreadable(context),
+        sight::blind(context, &None),
+        sight::lists_refused(context),
         policy::policy_unreadable(context),
         policy::policy_missing(context),
         policy::policy_unmanaged(context),
@@ -94,6 +104,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         state_store::bucket_unversioned(context),
         replica::replica_misnamed(context),
         restores::restore_unfinished(context),
+        restores::record_unreadable(context),
         snapshot_tags::snapshot_tag_wrong(context),
         volumes::volume_stops_dlm(context),
     ));
@@ -107,6 +118,10 @@ fn all_rules(context: &Context) -> Vec<Finding> {
     }
     for cluster in context.clusters.values() {
         let found = chain!(
+            sight::blind(context, &Some(cluster.name.clone())),
+            stack::accepted_unreadable(context, cluster),
+            old_data::no_good_new_backups(context, cluster),
+            etcd::members_only_listed(context, cluster),
             losses::volume_missing(context, cluster),
             losses::volumes_detached(context, cluster),
             volumes::volume_duplicated(context, cluster),

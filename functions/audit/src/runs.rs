@@ -102,7 +102,7 @@ pub fn update(
 pub fn carry_over(context: &Context, name: &ClusterName, stored: &Ledger) -> Ledger {
     let Context { account, settings, now, .. } = *context;
     let exists = account.volumes.iter().any(|volume| owner(&volume.tags).is_some_and(|(cluster, _)| cluster == *name));
-    let mut ledger = if exists || account.records_failure.is_some() { stored.clone() } else { Ledger::default() };
+    let mut ledger = if exists || account.may_miss_clusters() { stored.clone() } else { Ledger::default() };
     ledger.expire(now, account.records.get(name).and_then(|records| records.deleted_at()));
     for wanted in wanted_schedules(settings) {
         if let Some(mut book) = ledger.books.remove(&wanted.kind())

@@ -64,7 +64,10 @@ impl ClusterSummary {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
             backups: cluster.backups.len(),
-            latest_backup: cluster.backups.first().map(|backup| backup.at),
+            latest_backup: match cluster.bad_new_backup() {
+                Some(_) => cluster.data.good_at,
+                None => cluster.backups.first().map(|backup| backup.at),
+            },
             oldest_backup: cluster.backups.last().map(|backup| backup.at),
             latest_replica: context.settings.replica.is_some().then(|| replica?.as_ref().ok()?.latest_backup),
             is_replica_unknown: replica.map_or(context.settings.replicas().is_err(), Result::is_err),

@@ -195,7 +195,7 @@ fn plan(at: &str) -> Plan {
         bad_backups: Default::default(),
         has_unfilled_member: false,
         is_other_cluster: false,
-        surviving_data: None,
+        hold: None,
         warnings: Vec::new(),
         unchecked: Vec::new(),
         state: etcd_backup_core::state::ClusterState::Lost,
@@ -335,6 +335,7 @@ fn has_no_backup(account: &mut Account) {
 fn add_backup_store(account: &mut Account, files: BTreeSet<String>) -> &mut StateStore {
     let store = account.state_stores.entry("k8s".into()).or_default();
     store.backup_stores.push(BackupStore {
+        is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),
         location: S3Prefix::parse("s3://store/k8s/backups/etcd/main").unwrap(),

@@ -24,6 +24,8 @@ const FINDINGS_MAX: usize = 50;
 /// With a longer name in it, a row would have more than 80 columns.
 const NAME_WIDTH_MAX: usize = 17;
 
+const LOST: &str = "an incident whose record was lost";
+
 /// Adds the text to the response. `account` is the id of the AWS account.
 pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
     let first_line = format!("{} ({}, account {account})", headline(&audit), context.shell.region);
@@ -60,6 +62,7 @@ pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &In
             }
         };
         let kinds = list(incident.findings.keys().map(<&str>::from));
+        let kinds = if kinds.is_empty() { LOST } else { &kinds };
         let text = advice!("This is the last message about {kinds} of {name}. {why} To see which backups are left:")
             .command(invocation.shell.etcd_backup("list", name));
         Some(message(&format!("WARNING: {name} {subject}"), vec![text.to_string().into()], 0, audit, invocation))
@@ -70,12 +73,17 @@ pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &In
 
 fn resolved_alert(audit: &Audit, incidents: &[&(Subject, Incident)], invocation: &Invocation) -> Alert {
     let clusters = BTreeSet::from_iter(incidents.iter().flat_map(|(cluster, _)| cluster));
-    let titles =
+    let mut titles =
         incidents.iter().flat_map(|(_, incident)| incident.findings.values().map(FindingKey::title)).collect_vec();
+    titles.extend(titles.is_empty().then(|| LOST.to_owned()));
     let subject = format!("RESOLVED: {}{}", title(titles.into_iter()), for_clusters(clusters.iter().copied()));
     let lines = incidents.iter().flat_map(|(cluster, incident)| {
         let place = cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
-        incident.findings.keys().map(move |kind| format!("The finding {}{place} is resolved.", <&str>::from(kind)))
+        let lost = format!("The record of the alerts{place} was lost. No critical finding is left.");
+        let kinds = incident.findings.keys().map(<&str>::from);
+        kinds
+            .map(move |kind| format!("The finding {kind}{place} is resolved."))
+            .chain(incident.findings.is_empty().then_some(lost))
     });
     let resolved = limited(lines.collect_vec().into_iter(), FINDINGS_MAX, "finding").join("\n");
     let is_theirs =

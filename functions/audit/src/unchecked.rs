@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::deadline::Deadline;
 use crate::rules::Results;
 use crate::rules::state_store::active_stores;
+use crate::sight;
 use crate::verdict::Verdict;
 
 /// How many clusters a sentence names.
@@ -28,7 +29,9 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
     let mut doubts = of_account(context);
     for cluster in context.clusters.values() {
         doubts.extend(of_state_store(context, cluster));
-        doubts.extend(of_cluster(context, results, cluster));
+        if context.account.ec2_failure().is_none() {
+            doubts.extend(of_cluster(context, results, cluster));
+        }
     }
     let unknown = results.verdicts.iter().filter_map(|(name, verdict)| match verdict {
         Verdict::Unknown(why) => Some((why, name)),
@@ -45,7 +48,13 @@ pub fn of_account(context: &Context) -> Vec<String> {
     let policy = account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}"));
     let absences = account.absences_failure.iter().map(|error| format!("Deletions were not checked, because {error}"));
     let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
-    policy.chain(absences).chain(shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from)).collect()
+    let lists = sight::failures_of_lists(context);
+    let lists = lists.map(|(what, _, error)| format!("What depends on {what} was not checked, because {error}"));
+    lists
+        .chain(policy)
+        .chain(absences)
+        .chain(shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from))
+        .collect()
 }
 
 fn of_state_store(context: &Context, cluster: &AuditedCluster) -> Vec<String> {
@@ -68,6 +77,8 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
     if let Some(Err(error)) = context.account.control_planes.get(name) {
         doubts.push(format!("{name}, control-plane nodes and untagged volumes: not checked, because {error}"));
     }
+    let overdue = sight::overdue_checks(context, cluster);
+    doubts.extend(overdue.map(|why| format!("{name}, newest backups: not checked. {why}")));
     match health.state() {
         state @ ClusterState::Unknown(_) => doubts.push(format!("{name}: {}", state.text())),
         ClusterState::InUse { .. } => {
@@ -86,7 +97,8 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
 /// Whether a doubt is due to a call that has failed.
 pub fn has_failed_call(context: &Context) -> bool {
     let account = context.account;
-    account.dlm_failure.is_some()
+    sight::failures_of_lists(context).next().is_some()
+        || account.dlm_failure.is_some()
         || account.absences_failure.is_some()
         || account.control_planes.values().any(Result::is_err)
         || context.clusters.values().any(|cluster| cluster.state_store.errors().next().is_some())
@@ -149,7 +161,7 @@ pub fn notes(context: &Context) -> Vec<String> {
         let when = if is_accepted { "on purpose" } else { "over 4 days ago" };
         advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster").to_string()
     }));
-    for (name, _) in account.records.iter().filter(|(_, records)| records.are_restores_unreadable) {
+    for (name, _) in account.records.iter().filter(|(_, it)| it.are_restores_unreadable && it.blocked_by.is_none()) {
         notes.push(format!("A record of {name} can't be read, so findings may ignore its restores."));
     }
     if let Some(error) = &account.locks_failure {

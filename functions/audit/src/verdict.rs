@@ -16,6 +16,7 @@ use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
 use crate::context::Context;
 use crate::finding::{Finding, Kind, Severity};
 use crate::locks;
+use crate::sight::{Source, is_blind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -41,6 +42,10 @@ impl Verdict {
 /// The verdict, and the finding that explains it. `has_obstacle` is true if another finding prevents a restore.
 pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
     let (verdict, finding) = by_latest_check(context, cluster);
+    if context.account.ec2_failure().is_some() {
+        let is_emptied = |_: &Finding| cluster.doubt().is_some() && context.account.volumes_failure.is_none();
+        return (Verdict::Unknown("EC2 has not answered"), finding.filter(is_emptied));
+    }
     if has_obstacle {
         // The check's finding probably repeats the obstacle. It only stays for a loss of data or a refused call.
         let is_refused_call = |finding: &Finding| finding.is_cause_shared && finding.severity == Severity::Critical;
@@ -56,6 +61,9 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
+    if context.now.as_second() < check.began_at.as_second() && cluster.backups.is_empty() {
+        return (Verdict::Unknown("it has no backup from before that time"), None);
+    }
     if context.is_name_reused(cluster) {
         return (Verdict::Unknown("no backup of its new etcd has been read yet"), None);
     }
@@ -65,6 +73,9 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     match (check.is_restorable(), &check.outcome) {
         (Some(true), Ok(plan)) => match no_backup_left(context, cluster, check) {
             Some(finding) => (Verdict::No, Some(finding)),
+            None if cluster.records.and_then(|it| it.accepted.as_ref()).is_some_and(|it| it.is_unreadable) => {
+                (Verdict::Unknown("the record of its data can't be read"), None)
+            }
             None => (Verdict::Yes, bad_backups(context, cluster, plan)),
         },
         (None, _) => (Verdict::INCONCLUSIVE, Some(inconclusive(context, cluster, check))),
@@ -163,8 +174,7 @@ fn data_loss(context: &Context, cluster: &AuditedCluster, message: Advice, next_
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
-    let audits_earlier_time = context.now.as_second() < check.began_at.as_second();
-    if !cluster.backups.is_empty() || cluster.state_store.failure.is_some() || audits_earlier_time {
+    if !cluster.backups.is_empty() || cluster.has_unlisted_backups {
         return None;
     }
     let name = &cluster.name;
@@ -218,11 +228,14 @@ fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     context.settings.records.as_ref().filter(|_| context.account.records_failure.is_none())?;
     let is_due = context.now.duration_since(context.last_change(cluster, cluster.volumes())) > CHECKED_WITHIN;
     // volume_missing reports a lost cluster.
-    if !is_due || cluster.etcd.volumes.is_empty() {
+    let is_reported = is_blind(context, &Some(cluster.name.clone()), |source| *source == Source::Checks);
+    if !is_due || is_reported || cluster.etcd.volumes.is_empty() {
         return None;
     }
     let message = format!("{} has no check of the last two days, although one is due each day.", cluster.name);
-    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_shared_cause(Cause::NoCheck))
+    let has_worked = cluster.records.is_some_and(|records| records.daily_run.latest().is_some());
+    let finding = if has_worked { Finding::critical } else { Finding::warning };
+    Some(finding(Kind::NotRestorable, message, check_now(context, cluster)).with_shared_cause(Cause::NoCheck))
 }
 
 fn check_now(context: &Context, cluster: &AuditedCluster) -> Advice {

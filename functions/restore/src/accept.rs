@@ -176,7 +176,8 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     if health.lacks_data() {
         return Err(not_running(health.state(), cluster, shell));
     }
-    let (Some(doubtful), Some(data)) = (doubtful, catalog.backups.metadata(&newest)) else {
+    let needs_choice = doubtful.is_some() || catalog.backups.is_accepted_unreadable();
+    let Some(data) = catalog.backups.metadata(&newest).filter(|_| needs_choice) else {
         return Ok(None);
     };
     if let Some((one, other)) = disagreeing_members(catalog, began_at) {
@@ -186,10 +187,19 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
         );
         return Err(refusal(ErrorKind::BackupDoubtful, cluster, why.and(take_backup)));
     }
-    let before = catalog.backups.accepted_after_check(doubtful.earlier.as_ref(), None);
+    let earlier = doubtful.as_ref().and_then(|doubtful| doubtful.earlier.as_ref());
+    let before = catalog.backups.accepted_after_check(earlier, None);
     let mut accepted = Accepted { by_person_at: Some(Timestamp::now()), ..Accepted::new(newest.at, data) };
     before.iter().flat_map(|before| &before.data).for_each(|data| accepted.add_foreign(data));
-    let summary = describe(context, catalog, &doubtful, before.as_ref()).await;
+    let summary = match &doubtful {
+        Some(doubtful) => describe(context, catalog, doubtful, before.as_ref()).await,
+        None => format!(
+            "The record of the data that {cluster} should have can't be read.\n\n  Now  {}  {}\n\nAccepting means that \
+             checks, locks, drills and restores use this data. No backup is deleted.",
+            utc(newest.at),
+            data.contents(newest.at)
+        ),
+    };
     let title = format!("the new data of {cluster} ({})", data.contents(newest.at));
     let fingerprint = data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().join(","));
     Ok(Some(Change { accepted: accepted.replacing(before), fingerprint, title, summary }))

@@ -91,6 +91,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     let newest = backups.all.iter().take(LISTED_MAX);
     let accepted = match &catalog.records_failure {
         Some(failure) => Some(Err(failure.to_string())),
+        None if backups.is_accepted_unreadable() => Some(Err("its record can't be read".to_owned())),
         None => backups.accepted.as_ref().map(Ok),
     };
     let promised = ledger.as_ref().map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id).collect_vec());

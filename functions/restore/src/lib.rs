@@ -4,7 +4,8 @@
 //! plan without options is the cluster's check, which the audit reports.
 //! `apply` turns a plan into a restore, and takes its steps until it has ended.
 //!
-//! `schedule` runs every minute. It resumes restores that nobody works on, and checks each cluster once a day.
+//! `schedule` runs every minute. It resumes restores that nobody works on, and checks each cluster once a day. Between
+//! two checks, `watch` reads the newest backup every hour.
 
 mod accept;
 mod apply;
@@ -21,6 +22,7 @@ mod plan;
 mod report;
 mod schedule;
 mod tags;
+mod watch;
 
 use etcd_backup_aws::function::{Invocation, NONDESTRUCTIVE, is_from_aws};
 use etcd_backup_aws::{Aws, control_plane, dlm, ec2};
@@ -218,7 +220,7 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
         }
     }
     let (plan, backup) = planned?;
-    if plan.surviving_data.is_some() {
+    if plan.hold.is_some() {
         let report = context.report(Action::Restore);
         return Ok(match record.latest() {
             Some(last) if last.done_at() > Some(report.now - REPEATED_WITHIN) => report.of_plan_after(last, plan),

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_aws::control_plane;
-use etcd_backup_core::cluster::tags::{Membership, is_known_to_role, owner};
+use etcd_backup_core::cluster::tags::{Membership, Tags, is_known_to_role, owner};
 use etcd_backup_core::cluster::{Volume, WrongTags, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{InstanceId, VolumeId};
@@ -90,7 +90,7 @@ fn duplicate(volume: &Volume, plan: &Plan, inventory: &Inventory, settings: &Set
     let cluster_of = |volume: &Volume| owner(&volume.tags).map(|(cluster, _)| cluster);
     let is_peer = |other: &&Volume| other.id != id && cluster_of(other) == cluster_of(volume);
     let peers = inventory.volumes.iter().filter(is_peer);
-    let wrong = WrongTags::find(&volume.tags, peers.map(|peer| &peer.tags).collect());
+    let wrong = WrongTags::find(&volume.tags, peers.map(|peer| &peer.tags).collect(), &Tags::new());
     Duplicate::Mistagged(id, wrong)
 }
 

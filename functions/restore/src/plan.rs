@@ -2,6 +2,7 @@
 
 mod copy;
 mod decide;
+mod hold;
 mod members;
 mod permissions;
 mod situation;
@@ -13,12 +14,12 @@ mod zones;
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
-use etcd_backup_backups::select::{Choice, choose, from_file, rollback};
+use etcd_backup_backups::select::{Choice, choose, from_file, pick, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
-use etcd_backup_core::backup::{Backup, BackupError, BackupWarning, Next, Source};
+use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupWarning, Next, Source};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::ids::MAIN;
+use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Check, DataToWrite, Drift, Event, Plan, Problem, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{SPEC, Spec, version};
@@ -68,6 +69,30 @@ pub async fn check(context: Context<'_>, event: &Event) -> Result<(Check, Option
         Action::Check => Purpose::Check,
         _ => Purpose::Restore,
     };
+    check_for(context, event, purpose).await
+}
+
+/// Like [`check`], for the schedule. If the chosen backup is from `trusted_since` or later, an earlier read is enough.
+///
+/// The plan then lacks the drift and the data, so it must not be applied.
+pub async fn check_by_schedule(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    last: Option<&Check>,
+    trusted_since: Timestamp,
+) -> Result<(Check, Option<OpenBackup>), Problem> {
+    // Only the data at hand shows whether any other refusal still holds, for example for lack of room on the disk.
+    let is_about_data = |problem: &Problem| matches!(problem.kind(), ErrorKind::BackupDoubtful | ErrorKind::NoBackup);
+    let may_trust = last.is_some_and(|last| last.outcome.as_ref().err().is_none_or(is_about_data));
+    let purpose = if may_trust { Purpose::Watch { trusted_since } } else { Purpose::Check };
+    check_for(context, &Event::new(Action::Check, cluster), purpose).await
+}
+
+async fn check_for(
+    context: Context<'_>,
+    event: &Event,
+    purpose: Purpose,
+) -> Result<(Check, Option<OpenBackup>), Problem> {
     let event = event.as_plan();
     let began_at = Timestamp::now();
     let attempt = || Box::pin(attempt(context, &event, purpose, began_at));
@@ -103,6 +128,10 @@ enum Purpose {
     Restore,
     Drill,
     Check,
+    /// See [`check_by_schedule`].
+    Watch {
+        trusted_since: Timestamp,
+    },
     /// To see whether a refusal still holds. It relies on what was found in earlier backups, so it must not be applied.
     Recheck,
 }
@@ -140,11 +169,13 @@ async fn attempt(
     catalog.state_store.check_boot()?;
     let read = match purpose {
         Purpose::Restore | Purpose::Drill | Purpose::Check => read_source(context, &mut catalog, event).await,
+        Purpose::Watch { trusted_since } => watched_source(context, &mut catalog, event, trusted_since).await,
         Purpose::Recheck => known_source(aws, &mut catalog).await.map(|source| (source, Vec::new(), None)),
     };
     // After a failed download, `read` may have an older backup, or a false `NoBackup`. If it has one of kops, that was
     // read before the failure, and another attempt might not get it again.
-    let is_of_kops = matches!(&read, Ok((.., Some(opened))) if opened.backup.base().source == Source::StateStore);
+    let is_of_kops =
+        matches!(&read, Ok((DataSource::Backup(backup, _), ..)) if backup.base().source == Source::StateStore);
     if awaits_download
         && !is_of_kops
         && let Some(error) = catalog.state_store.outage()
@@ -222,7 +253,8 @@ async fn read_source(
         None => {
             let choice = choose(catalog, &event.selector()).await;
             if event.options().is_empty() {
-                update_accepted(context, catalog, &choice).await?;
+                let chosen = choice.as_ref().map(|choice| (&choice.opened.backup, &choice.warnings[..]));
+                update_accepted(context, catalog, chosen).await?;
             }
             choice?
         }
@@ -237,17 +269,38 @@ async fn read_source(
     Ok((source, warnings.into_iter().map(Warning::Backup).collect(), Some(opened)))
 }
 
+/// Like [`read_source`], but doesn't open a backup again that is from `trusted_since` or later.
+async fn watched_source(
+    context: Context<'_>,
+    catalog: &mut Catalog<'_>,
+    event: &Event,
+    trusted_since: Timestamp,
+) -> Result<(DataSource, Vec<Warning>, Option<OpenBackup>), Problem> {
+    let picked = pick(catalog).await;
+    // If a new backup can't be read, the chosen one may have the same problem.
+    if let Ok((backup, ..)) = &picked
+        && (backup.at < trusted_since || catalog.has_at_hand(backup) || catalog.backups.has_unreadable())
+    {
+        return read_source(context, catalog, event).await;
+    }
+    update_accepted(context, catalog, picked.as_ref().map(|(backup, _, warnings)| (backup, &warnings[..]))).await?;
+    let (backup, metadata, warnings) = picked?;
+    let source = unopened_source(context.aws, catalog, backup, metadata).await?;
+    Ok((source, warnings.into_iter().map(Warning::Backup).collect(), None))
+}
+
 /// Records what a check has learned about the accepted cluster.
 async fn update_accepted(
     context: Context<'_>,
     catalog: &Catalog<'_>,
-    choice: &Result<Choice, BackupError>,
+    choice: Result<(&Backup, &[BackupWarning]), &BackupError>,
 ) -> Result<(), Problem> {
     let may_hide_loss = |warning: &BackupWarning| matches!(warning, BackupWarning::OlderUnreadable(_));
     let (sound, doubtful) = match choice {
+        _ if catalog.backups.is_accepted_unreadable() => return Ok(()),
         // This computer may not look again for months, and would then doubt a cluster that the stack has accepted.
         Ok(_) if context.settings.is_local() && catalog.backups.accepted.is_none() => return Ok(()),
-        Ok(choice) if !choice.warnings.iter().any(may_hide_loss) => (Some(&choice.opened.backup), None),
+        Ok((backup, warnings)) if !warnings.iter().any(may_hide_loss) => (Some(backup), None),
         Err(BackupError::Doubtful(loss)) if !loss.is_rival => (loss.earlier.as_ref(), Some(&loss.backup)),
         _ => return Ok(()),
     };
@@ -269,9 +322,17 @@ async fn known_source(aws: &Aws, catalog: &mut Catalog<'_>) -> Result<DataSource
     let Next::Take(backup, metadata) = known.newest() else {
         return Err(BackupError::NoBackup(Box::default()).into());
     };
-    let etcd_version = etcd_version(aws, catalog).await?;
-    let data = DataToWrite { metadata: metadata.clone(), etcd_version, drift: Drift::default() };
-    Ok(DataSource::Backup(backup.clone(), Box::new(data)))
+    unopened_source(aws, catalog, backup.clone(), metadata.clone()).await
+}
+
+async fn unopened_source(
+    aws: &Aws,
+    catalog: &mut Catalog<'_>,
+    backup: Backup,
+    metadata: BackupMetadata,
+) -> Result<DataSource, Problem> {
+    let data = DataToWrite { metadata, etcd_version: etcd_version(aws, catalog).await?, drift: Drift::default() };
+    Ok(DataSource::Backup(backup, Box::new(data)))
 }
 
 /// The version of etcd that control-plane nodes start now. The chosen backup may be from before an upgrade.

@@ -33,9 +33,10 @@ pub struct Report<'a> {
 impl Report<'_> {
     /// The response about a plan. `problem` says why it can't be applied any more.
     pub fn of_plan(self, plan: &Plan, state: &ClusterState, problem: Option<&Problem>) -> Status {
-        let surviving_data = if self.action == Action::Restore { plan.surviving_data.as_ref() } else { None };
+        let hold = if self.action == Action::Restore { plan.hold.as_ref() } else { None };
         let mut status = self.status(plan, Some(state), problem, &plan.warnings);
-        status.summary = summary::of_plan(plan, state, surviving_data, self);
+        status.summary = summary::of_plan(plan, state, hold, self);
+        status.held_because = plan.hold.as_ref().filter(|hold| !hold.only_stops_event()).map(ToString::to_string);
         status.unchecked.extend(self.shell.offer_local(|shell| plan.event.command(shell)).map(String::from));
         for unchecked in &status.unchecked {
             status.summary += &format!("\n\n{unchecked}");
@@ -170,6 +171,7 @@ impl Report<'_> {
                 Warning::AlreadyRestored(at, _) => Some(*at),
                 _ => None,
             }),
+            held_because: None,
             summary: String::new(),
             warnings: warnings.iter().map(|warning| warning.text(&plan.event, self.shell)).collect(),
             unchecked: plan.unchecked.iter().map(ToString::to_string).collect(),

@@ -1,15 +1,14 @@
 //! What the function does every minute: it resumes restores that nobody works on, or else makes the daily runs that are
 //! due. A daily run checks a cluster, locks a snapshot, and sometimes goes on as a drill. Between two runs, a check is
-//! repeated when its problem may be solved, or while it lacks the evidence that new volumes or a new etcd have the data.
-//! It also deletes the records of clusters that are long gone.
+//! repeated if the hourly read asks for it, when its problem is solved, or while it lacks the evidence that new volumes
+//! or a new etcd have the data. It also deletes the records of clusters that are long gone.
 //!
 //! One invocation never does both, because a check that crashes the process must not stop a restore.
 
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{control_plane, ec2, log};
-use etcd_backup_backups::{Catalog, KEPT_BYTES_MAX, eligible, state_store};
-use etcd_backup_core::backup::{BackupError, Doubtful};
+use etcd_backup_backups::{KEPT_BYTES_MAX, state_store};
 use etcd_backup_core::cluster::tags::{ETCD, owner};
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
@@ -28,12 +27,16 @@ use tracing::Instrument;
 
 use crate::context::Context;
 use crate::locks::Locked;
-use crate::{apply, locks, others, plan};
+use crate::watch::REPEATED_AFTER;
+use crate::{apply, locks, others, plan, watch};
 
 /// With less time than this, an invocation leaves a daily run to the next one.
 const RUN_SECONDS_MIN: u64 = 10 * 60;
-/// What only a new backup can change is looked at again after this time, because each new backup must be read.
-const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
+/// The daily check opens its backup again if that is older than this, because its KMS key may be gone.
+const TRUSTED_FOR: SignedDuration = SignedDuration::from_hours(2);
+/// If AWS fails temporarily, a lock is tried again after the first time, and is a finding after the second.
+const LOCK_REPEATED_AFTER: SignedDuration = SignedDuration::from_mins(10);
+const LOCK_AWAITED: SignedDuration = SignedDuration::from_hours(2);
 /// This is a little less than the time between two audits, so that the second one of them has a newer check.
 const REVIEWED_EVERY: SignedDuration = SignedDuration::from_mins(13);
 /// For this time after a restore, each run of the schedule looks for its first backup.
@@ -180,7 +183,7 @@ fn is_busy(remembered: &Remembered, now: Timestamp) -> bool {
 
 /// A check is reviewed after [`REVIEWED_EVERY`], and at once after one of these:
 ///
-/// - the time at which its lock is tried again
+/// - the time of the hourly read, or at which its lock is tried again
 /// - a new tag `etcd-backup=off`, because the cluster may be deleted a minute later
 /// - kops's first backup after a restore that the stack doesn't know, because it may end an incident
 async fn is_review_due(
@@ -196,6 +199,7 @@ async fn is_review_due(
     if now >= run.reviewed_at + REVIEWED_EVERY
         || found.is_off && !run.is_off
         || run.lock_again_at.is_some_and(|at| at <= now)
+        || run.next_read_at.is_some_and(|at| run.reviewed_at < at && at <= now)
     {
         return true;
     }
@@ -231,75 +235,64 @@ fn lacks_evidence(check: &Check, volumes: &[Volume], began_anew_at: Option<Times
         || began_anew_at.is_some_and(|at| is_recent(at) && !check.covers(at))
 }
 
-/// Whether a check has found a problem that somebody may have solved since.
+/// Whether a check has failed for another cause than its backups, and that cause is gone.
 ///
 /// The audit sees some causes itself, such as a wrong state store, and reports them in place of the refused check.
 /// Once the cause is gone, a stale refusal would send a new alert.
-async fn may_be_solved(context: Context<'_>, check: &Check, now: Timestamp) -> Result<bool, Problem> {
-    let is_old = now >= check.began_at + REPEATED_AFTER;
-    Ok(match &check.outcome {
-        Err(Problem::Backup(BackupError::Doubtful(loss))) => {
-            is_old && has_loss_changed(context, check, loss, now).await?
-        }
-        Err(Problem::Backup(_)) => is_old,
-        Ok(plan) if check.is_restorable() == Some(true) => {
-            is_old && plan.metadata().is_some_and(|metadata| metadata.has_nospace_alarm)
-        }
-        _ => !plan::still_fails(context, check).await,
-    })
+async fn is_solved(context: Context<'_>, check: &Check) -> bool {
+    let is_of_backups = matches!(check.outcome, Err(Problem::Backup(_)));
+    !is_of_backups && check.is_restorable() != Some(true) && !plan::still_fails(context, check).await
 }
 
-/// Whether the cluster has other data than in the doubtful backup, or the backup that the alert offers has expired.
-///
-/// A loss may last for weeks, so this reads at most one backup an hour.
-async fn has_loss_changed(
-    context: Context<'_>,
-    check: &Check,
-    loss: &Doubtful,
-    now: Timestamp,
-) -> Result<bool, Problem> {
-    let mut catalog = Catalog::new(context.aws, context.settings, &check.event.cluster).await?;
-    let completed = eligible(&catalog.backups, None).filter(|backup| !backup.is_pending);
-    if completed.all.is_empty() || loss.earlier.as_ref().is_some_and(|earlier| !completed.all.contains(earlier)) {
-        return Ok(true);
-    }
-    let last_read = completed.all.iter().find(|backup| !completed.is_unread(backup));
-    let newest = last_read.filter(|last| now <= last.at + REPEATED_AFTER).unwrap_or(&completed.all[0]);
-    let Some(data) = catalog.metadata(newest).await?.cloned() else {
-        return Ok(false);
-    };
-    let is_third_cluster = completed.metadata(&loss.backup).is_some_and(|lost| data.is_other_cluster(lost));
-    Ok(is_third_cluster || !catalog.backups.is_doubtful(newest))
+/// Whether the newest backup is read every hour: while the cluster runs, and while the check has a finding about it.
+fn is_watched(found: &Found, check: Option<&Check>) -> bool {
+    let is_running = !found.is_stopped && found.volumes.iter().any(|volume| volume.attachment.is_some());
+    let has_finding = check.is_none_or(|check| match &check.outcome {
+        Ok(plan) => plan.metadata().is_some_and(|metadata| metadata.has_nospace_alarm),
+        Err(problem) => matches!(problem, Problem::Backup(_)),
+    });
+    !found.is_off && (is_running || has_finding)
 }
 
-/// Takes a lock that is still due, and repeats the check of a cluster if its problem may be solved or it lacks evidence.
+/// Takes a lock that is still due, reads the newest backup, and repeats the check if it may no longer be true.
 async fn review_check(
     context: Context<'_>,
     cluster: &ClusterName,
     remembered: &Remembered,
     found: &Found,
 ) -> Result<(), Problem> {
-    let (mut record, now) = (remembered.daily_run.clone(), Timestamp::now());
-    let Some(run) = record.entries.last_mut() else { return Ok(()) };
-    found.note(run, now);
+    let (mut record, check, now) = (remembered.daily_run.clone(), remembered.check.as_ref(), Timestamp::now());
+    let Some(mut run) = record.entries.pop() else { return Ok(()) };
+    found.note(&mut run, now);
+    run.next_read_at = is_watched(found, check).then(|| run.next_read_at.unwrap_or(now));
+    let needs_read = run.next_read_at.is_some_and(|at| at <= now);
     let needs_lock = run.lock_again_at.take_if(|at| *at <= now).is_some();
+    record.entries = vec![run.clone()];
     // If the record can't be saved, another invocation was faster.
     if !context.records.save(&mut record).await? || found.is_off {
         return Ok(());
     }
-    if needs_lock && let Some(run) = record.entries.last_mut() {
-        let refusal = remembered.check.as_ref().and_then(|check| check.outcome.as_ref().err()).map(Problem::kind);
-        lock(context, cluster, run, refusal).await;
-        context.save_with_retry(&record).await?;
+    if needs_lock {
+        lock(context, cluster, &mut run, check).await;
     }
-    let store = state_store::read(context.aws, context.settings, cluster).await;
-    let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
-    let restored_at = unknown_restore_started_at(cluster, remembered, found);
-    if let Some(check) = &remembered.check
-        && (lacks_evidence(check, &found.volumes, created_at.max(restored_at), now)
-            || may_be_solved(context, check, now).await?)
-    {
-        plan::check(context, &Event::new(Action::Check, cluster)).await?;
+    let mut needs_check = false;
+    if needs_read {
+        let watched = Box::pin(watch::read(context, cluster, check)).await;
+        log_failure(watched.map(|watched| {
+            (needs_check, run.next_read_at) = (watched.needs_check, Some(watched.next_read_at.max(now)));
+        }));
+    }
+    if record.latest() != Some(&run) {
+        context.save_with_retry(&Record { entries: vec![run], ..record }).await?;
+    }
+    if !needs_check && let Some(check) = check {
+        let store = state_store::read(context.aws, context.settings, cluster).await;
+        let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
+        let began_anew_at = created_at.max(unknown_restore_started_at(cluster, remembered, found));
+        needs_check = lacks_evidence(check, &found.volumes, began_anew_at, now) || is_solved(context, check).await;
+    }
+    if needs_check {
+        plan::check_by_schedule(context, cluster, check, Timestamp::MIN).await?;
     }
     Ok(())
 }
@@ -328,7 +321,10 @@ async fn daily_run(
 ) -> Result<(), Problem> {
     let mut record = context.records.daily_run(cluster).await?;
     let (last, began_at) = (record.entries.pop().unwrap_or_default(), Timestamp::now());
-    let mut run = DailyRun { began_at, has_no_backup: false, lock_failure: None, lock_again_at: None, ..last };
+    // If the run ends before its lock, a review takes that.
+    let lock_again_at = Some(began_at + LOCK_REPEATED_AFTER);
+    let mut run =
+        DailyRun { began_at, has_no_backup: false, lock_failure: None, lock_again_at, next_read_at: None, ..last };
     found.note(&mut run, began_at);
     // If this invocation crashes, the lease runs out. The audit reports that, and the run isn't repeated that day.
     record.entries = vec![run.clone()];
@@ -338,12 +334,13 @@ async fn daily_run(
         return Ok(());
     }
 
-    let (check, mut backup) = plan::check(context, &Event::new(Action::Check, cluster)).await?;
-    let refusal = check.outcome.as_ref().err().map(Problem::kind);
-    run.has_no_backup = refusal == Some(ErrorKind::NoBackup);
+    let trusted_since = if with_drill { Timestamp::MAX } else { began_at - TRUSTED_FOR };
+    let (check, mut backup) =
+        plan::check_by_schedule(context, cluster, remembered.check.as_ref(), trusted_since).await?;
+    run.has_no_backup = check.outcome.as_ref().is_err_and(|problem| problem.kind() == ErrorKind::NoBackup);
     // The lock reads another backup, which needs room on the disk. A drill can open this one again.
     backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
-    lock(context, cluster, &mut run, refusal).await;
+    lock(context, cluster, &mut run, Some(&check)).await;
     log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));
 
     if with_drill && let Ok(plan) = check.outcome {
@@ -352,19 +349,25 @@ async fn daily_run(
     Ok(())
 }
 
-/// Locks a snapshot, and notes the outcome in the daily run. `refusal` is why the cluster's check was refused.
-async fn lock(context: Context<'_>, cluster: &ClusterName, run: &mut DailyRun, refusal: Option<ErrorKind>) {
+/// Locks a snapshot, and notes the outcome in the daily run.
+async fn lock(context: Context<'_>, cluster: &ClusterName, run: &mut DailyRun, check: Option<&Check>) {
+    let refusal = check.and_then(|check| check.outcome.as_ref().err()).map(Problem::kind);
+    let text = |problem: Problem| problem.text(&Event::new(Action::Check, cluster), context.shell).into();
     (run.lock_failure, run.lock_again_at) = (None, None);
     // The rest of the time is for a drill.
-    match timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref()))).await {
-        Ok(Ok(Locked::Done)) => {}
-        Ok(Ok(Locked::Long(lock))) => run.long_lock = Some(lock),
-        Ok(Ok(Locked::TooEarly(due_at))) => run.lock_again_at = Some(due_at),
+    let locked =
+        timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref()))).await;
+    let delay = match locked {
+        Ok(Ok(Locked::Done)) => return,
+        Ok(Ok(Locked::Long(lock))) => return run.long_lock = Some(lock),
+        Ok(Ok(Locked::TooEarly(due_at))) => return run.lock_again_at = Some(due_at),
+        Ok(Err(problem)) if problem.outage().is_some() => text(problem),
         // The check has the same problem, and reports it.
-        Ok(Err(problem)) if refusal == Some(problem.kind()) => {}
-        Ok(Err(problem)) => {
-            run.lock_failure = Some(problem.text(&Event::new(Action::Check, cluster), context.shell).into());
-        }
-        Err(_) => run.lock_failure = Some("The function had too little time left.".to_owned()),
-    }
+        Ok(Err(problem)) if refusal == Some(problem.kind()) => return,
+        Ok(Err(problem)) => return run.lock_failure = Some(text(problem)),
+        Err(_) => "The function had too little time left.".to_owned(),
+    };
+    let now = Timestamp::now();
+    run.lock_again_at = Some(now + LOCK_REPEATED_AFTER);
+    run.lock_failure = (now > run.began_at + LOCK_AWAITED).then_some(delay);
 }

@@ -135,6 +135,7 @@ impl<'a> Catalog<'a> {
             volumes: self.volumes.iter().collect(),
             etcd: &Cluster::find(name, &self.volumes, &self.snapshots),
             nodes: &found.nodes,
+            listed_members: &[],
             has_groups: groups.iter().any(|group| group.runs_etcd),
             state_store: &self.state_store,
             backups: &self.backups,
@@ -193,6 +194,11 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Data(error @ ReadError::DiskFull)) => Err(self.disk_error(error)),
             _ => Ok(None),
         }
+    }
+
+    /// Whether a backup can be opened without reading it again.
+    pub fn has_at_hand(&self, backup: &Backup) -> bool {
+        self.kept.as_ref().is_some_and(|kept| kept.backup.id == backup.id)
     }
 
     /// Opens a file on this computer. It doesn't become one of the cluster's backups.
@@ -324,9 +330,10 @@ impl<'a> Catalog<'a> {
 
     /// Remembers a verification. Forgets those of backups that no longer exist, and the oldest if there is no room.
     async fn remember(&mut self, read: &BackupId) {
-        let Backups { all, known, .. } = &self.backups;
+        let known = &self.backups.known;
         let maybe_unlisted = self.remembered.iter().filter(|_| self.state_store.failure.is_some());
-        let ids = iter::once(read).chain(all.iter().map(|backup| &backup.id)).chain(maybe_unlisted).unique();
+        let needed = worth_remembering(&self.backups, Timestamp::now());
+        let ids = iter::once(read).chain(needed).chain(maybe_unlisted).unique();
         let mut kept = BTreeMap::new();
         let mut bytes = 0;
         for (id, verification) in ids.filter_map(|id| known.get_key_value(id)) {
@@ -378,6 +385,21 @@ impl<'a> Catalog<'a> {
             state_store: self.state_store.found_in.first().map(ToString::to_string),
         }))
     }
+}
+
+/// The backups whose verifications are kept, newest first.
+///
+/// Of kops's good ones from before the last day, one for each day and etcd is enough. The hourly read would otherwise
+/// crowd out the locked snapshots.
+fn worth_remembering(backups: &Backups, now: Timestamp) -> impl Iterator<Item = &BackupId> {
+    let mut days = BTreeSet::new();
+    let is_needed = move |backup: &&Backup| match backups.metadata(backup) {
+        Some(data) if backup.source == Source::StateStore && backup.at + SignedDuration::from_hours(24) < now => {
+            days.insert((backup.at.as_second() / 86_400, &data.member_ids, &data.kubernetes_id))
+        }
+        _ => true,
+    };
+    backups.all.iter().filter(is_needed).map(|backup| &backup.id)
 }
 
 fn is_rollback_of_main(snapshot: &Snapshot) -> bool {

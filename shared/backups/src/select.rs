@@ -58,6 +58,15 @@ pub async fn choose(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Ch
     }
 }
 
+/// The backup that [`choose`] would take without a selector. It relies on earlier reads, and opens none again.
+pub async fn pick(catalog: &mut Catalog<'_>) -> Result<(Backup, BackupMetadata, Vec<BackupWarning>), BackupError> {
+    let allowed = catalog.read_newest(|all| eligible(all, None)).await?;
+    let Next::Take(backup, metadata) = allowed.newest() else {
+        return Err(why_none(&allowed, catalog, &Selector::Latest));
+    };
+    Ok((backup.clone(), metadata.clone(), doubts(catalog, &Selector::Latest, backup).await?))
+}
+
 /// Like [`choose`], but doesn't ask whether etcd had lost its data before that backup.
 ///
 /// A replayed state may lack the objects that aren't in `part`.

@@ -210,8 +210,34 @@ async fn read_backup_store(
     }
     let backup_interval = spec.and_then(|spec| spec.etcd_cluster(&etcd_cluster)?.backup_interval());
     let cluster = cluster.clone();
-    let store = BackupStore { cluster, etcd_cluster, location, files, created_at, backup_interval, expirations };
+    let is_spec_invalid = false;
+    let store = BackupStore {
+        cluster,
+        etcd_cluster,
+        location,
+        files,
+        created_at,
+        is_spec_invalid,
+        backup_interval,
+        expirations,
+    };
     Ok((store, archived))
+}
+
+/// Like [`read`], and also looks into the file [`SPEC`] of each backup store. A failed download shows nothing.
+pub async fn read_with_specs(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> StateStore {
+    let mut store = read(aws, settings, cluster).await;
+    let check = async |store: &mut BackupStore| {
+        if let Ok(json) = s3::read(aws, &store.location, SPEC, JSON_BYTES_MAX).await {
+            let spec: Value = serde_json::from_slice(&json).unwrap_or_default();
+            // etcd-manager reads it as the JSON of a protobuf message, which allows both names, and numbers as text.
+            let counts = [&spec["memberCount"], &spec["member_count"]];
+            let number = |count: &Value| count.as_u64().or_else(|| count.as_str()?.parse().ok());
+            store.is_spec_invalid = counts.into_iter().all(|count| number(count).unwrap_or(0) == 0);
+        }
+    };
+    join_all(store.backup_stores.iter_mut().filter(|store| store.files.contains(SPEC)).map(check)).await;
+    store
 }
 
 /// The version of etcd in a JSON file of etcd-manager: the spec of an etcd cluster, or the description of a backup.

@@ -37,6 +37,11 @@ const RESTORED_REVISION_MIN: u64 = 1_000_000_000_000_000;
 /// A running member has a newer Lease after this time. Some Lease changes at least every 10 seconds.
 pub const RENEWED_WITHIN: SignedDuration = SignedDuration::from_secs(30);
 
+/// Data is stale if it is older than its backup by more than this, which is the time between two backups of kops.
+pub const STALE_AFTER: SignedDuration = SignedDuration::from_mins(15);
+/// EBS charges for each block of a snapshot that is read. At this many bytes an hour, that is about $2 a month.
+const SNAPSHOT_BYTES_PER_HOUR: u64 = 512 << 20;
+
 /// A backup, whether or not anybody has read it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Backup {
@@ -80,6 +85,12 @@ impl Backup {
     /// Whether its time is later than now, by more than clocks usually differ.
     pub fn is_from_future(&self, now: Timestamp) -> bool {
         self.at > now + CLOCK_SKEW_MAX
+    }
+
+    /// The time from the read of this backup until the schedule reads the newest one again.
+    pub fn read_interval(&self, metadata: Option<&BackupMetadata>) -> SignedDuration {
+        let charged_bytes = metadata.filter(|_| self.id.snapshot().is_some()).map_or(0, |data| data.size_bytes);
+        SignedDuration::from_hours(charged_bytes.div_ceil(SNAPSHOT_BYTES_PER_HOUR).clamp(1, 24).cast_signed())
     }
 
     /// The backups of a cluster. Copies of snapshots aren't among them, because nobody knows how old their data is.
@@ -214,6 +225,11 @@ impl BackupMetadata {
     pub fn state_at(&self, taken_at: Timestamp) -> Timestamp {
         let is_stale = self.has_leases && self.data_at + RENEWED_WITHIN < taken_at;
         if is_stale { self.data_at } else { taken_at }
+    }
+
+    /// Whether its member was cut off, or etcd was down, long before a backup of this time.
+    pub fn is_stale(&self, taken_at: Timestamp) -> bool {
+        self.state_at(taken_at) + STALE_AFTER < taken_at
     }
 
     /// When this project has restored the etcd that the backup is from, if it has.

@@ -41,6 +41,8 @@ pub struct Observation<'a> {
     pub nodes: &'a BTreeMap<InstanceId, ControlPlaneNode>,
     /// Whether it has an autoscaling group of control-plane nodes.
     pub has_groups: bool,
+    /// The members of `main` by etcd's own list. If there are none, only the volumes show who counts for the quorum.
+    pub listed_members: &'a [String],
     pub state_store: &'a StateStore,
     pub backups: &'a Backups,
     pub now: Timestamp,
@@ -290,7 +292,22 @@ impl<'a> Observation<'a> {
                 key,
             }
         };
-        volumes.into_iter().map(member).collect()
+        let members = volumes.into_iter().map(member).collect_vec();
+        if etcd_cluster.is_main() { self.by_list_of_etcd(members) } else { members }
+    }
+
+    /// Lets the members that etcd doesn't list yet count as joining, if those that it lists are a quorum.
+    ///
+    /// Test: `test_members_that_wait_for_their_nodes_cost_no_quorum`.
+    fn by_list_of_etcd(&self, mut members: Vec<Member>) -> Vec<Member> {
+        let is_listed = |member: &Member| self.listed_members.iter().any(|name| *name == member.key.member);
+        let running = members.iter().filter(|member| is_listed(member) && member.fault.is_none());
+        if is_quorum(running.count(), self.listed_members.len()) {
+            for member in members.iter_mut().filter(|member| !is_listed(member)) {
+                member.is_joining |= member.fault.is_some();
+            }
+        }
+        members
     }
 
     /// Whether kops has left a volume behind, detached and with its old tags, when it removed the volume's member.

@@ -6,6 +6,7 @@
 mod check;
 mod daily_run;
 mod event;
+mod hold;
 mod idle;
 mod obstacle;
 mod plan;
@@ -25,9 +26,10 @@ use uuid::Uuid;
 pub use self::check::Check;
 pub use self::daily_run::{DailyRun, LongLock};
 pub use self::event::{Action, Event};
+pub use self::hold::Hold;
 pub use self::idle::IdleEnd;
 pub use self::obstacle::{Duplicate, Obstacle};
-pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement, SurvivingData};
+pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement};
 pub use self::problem::{Outdated, Problem};
 pub use self::record::{ENTRIES_MAX, Record, fits};
 pub use self::response::{

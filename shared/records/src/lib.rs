@@ -4,7 +4,8 @@
 //! Kubernetes cluster, and the backups that somebody has read. The last one has an attribute for each backup, so that
 //! invocations can write to it at the same time. The audit has one more item for each cluster, and one for the account.
 //!
-//! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore.
+//! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore or
+//! the accepted cluster.
 //! Each record names its format, and one in another format is never read, even if its fields would fit.
 
 mod error;
@@ -62,6 +63,8 @@ pub struct Remembered {
     pub restores: Record<Restore>,
     /// Whether the record of its restores can't be read. `restores` is then empty.
     pub are_restores_unreadable: bool,
+    /// If that record may have an unfinished restore, it stops each plan. This says so, and how to clear it.
+    pub blocked_by: Option<String>,
     pub check: Option<Check>,
     pub daily_run: Record<DailyRun>,
     pub drills: Record<Restore>,
@@ -79,7 +82,7 @@ impl Remembered {
 
     /// When `--file`, `--local` or `copy` has given the cluster its volumes, if no check has seen its data since.
     pub fn unknown_restore_at(&self, etcd: &Cluster) -> Option<Timestamp> {
-        let seen_at = self.accepted.as_ref()?.data_seen_at;
+        let seen_at = self.accepted.as_ref().filter(|accepted| !accepted.is_unreadable)?.data_seen_at;
         etcd.restored_at().filter(|at| *at > seen_at)
     }
 
@@ -110,7 +113,8 @@ impl<'a> Records<'a> {
         cluster: &ClusterName,
     ) -> Result<(Record<Restore>, Option<Accepted>), RecordsError> {
         let restores = self.restores(cluster).await?;
-        let stored = self.read(&format!("{cluster}{ACCEPTED}")).await?.entries.pop();
+        let key = format!("{cluster}{ACCEPTED}");
+        let stored = self.get(&key).await?.map(|item| accepted(&key, &item));
         let accepted = self.with_restores(stored, &restores);
         Ok((restores, accepted))
     }
@@ -119,6 +123,8 @@ impl<'a> Records<'a> {
     fn with_restores(self, stored: Option<Accepted>, restores: &Record<Restore>) -> Option<Accepted> {
         match (self.place, stored) {
             (Some(RecordsPlace::File(_)), None) => None,
+            // A person may have accepted other data since the last restore.
+            (_, Some(stored)) if stored.is_unreadable => Some(stored),
             (_, stored) => restores.accepted(stored),
         }
     }
@@ -226,6 +232,17 @@ impl<'a> Records<'a> {
         self.update(&format!("{cluster}{ACCEPTED}"), set).await
     }
 
+    /// Lets a finished restore choose the accepted cluster, if the record of that can't be read.
+    pub async fn repair_accepted(self, restores: &Record<Restore>) -> Result<(), RecordsError> {
+        let cluster = restores.cluster();
+        let (_, stored) = self.restores_and_accepted(&cluster).await?;
+        let latest = Record { entries: Vec::from_iter(restores.latest().cloned()), ..Record::default() };
+        match latest.accepted(None).filter(|_| stored.is_some_and(|stored| stored.is_unreadable)) {
+            Some(restored) => self.set_accepted(&cluster, &restored).await,
+            None => Ok(()),
+        }
+    }
+
     /// Changes a record, and begins again if somebody else has written it meanwhile.
     pub async fn update<T>(self, key: &str, change: impl Fn(&mut Record<T>)) -> Result<(), RecordsError>
     where
@@ -276,13 +293,16 @@ impl<'a> Records<'a> {
             let remembered = all.entry(cluster.into()).or_default();
             match topic {
                 "" => {
-                    remembered.restores = parse(key, item).unwrap_or_default();
+                    match parse(key, item) {
+                        Ok(restores) => remembered.restores = restores,
+                        Err(why) => remembered.blocked_by = Some(self.unreadable(key, why).to_string()),
+                    }
                     remembered.are_restores_unreadable = remembered.restores.entries.is_empty();
                 }
                 CHECK => remembered.check = readable(key, item).entries.pop(),
                 DAILY_RUN => remembered.daily_run = readable(key, item),
                 DRILLS => remembered.drills = readable(key, item),
-                ACCEPTED => remembered.accepted = readable(key, item).entries.pop(),
+                ACCEPTED => remembered.accepted = Some(accepted(key, item)),
                 BACKUPS => remembered.verifications = verifications(item),
                 _ => {}
             }
@@ -404,6 +424,10 @@ fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
         leased_until: Deserialize::deserialize(&stored["leased_until"]).ok(),
         entries: entries.filter_map(|entry| T::deserialize(entry).ok()).collect(),
     }
+}
+
+fn accepted(key: &str, item: &Item) -> Accepted {
+    readable(key, item).entries.pop().unwrap_or_else(Accepted::unreadable)
 }
 
 fn verifications(item: &Item) -> BTreeMap<BackupId, Verification> {

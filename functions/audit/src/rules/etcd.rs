@@ -1,9 +1,11 @@
 //! What the newest backups show of the running etcd.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::{BackupError, BackupMetadata, Fault, RENEWED_WITHIN, Verification};
+use etcd_backup_core::backup::{
+    BackupError, BackupMetadata, Fault, RENEWED_WITHIN, STALE_AFTER, TAKEN_TOGETHER, Verification,
+};
 use etcd_backup_core::cluster::is_quorum;
-use etcd_backup_core::format::utc;
+use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::restore::Problem;
 use etcd_backup_core::shell::ShellCommand;
@@ -128,15 +130,39 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
     }
     for own in &newest {
         let finding =
-            cut_off(context, cluster, own, &newest).or_else(|| wrong_data(context, cluster, own, &all, &newest));
+            cut_off(context, cluster, own, &all, &newest).or_else(|| wrong_data(context, cluster, own, &all, &newest));
         findings.extend(finding.map(|finding| finding.of_member(own.key)));
     }
     findings.extend(damaged_by_kops(cluster));
     findings
 }
 
-fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, newest: &[Read]) -> Option<Finding> {
-    if own.lag()? - newest.iter().filter_map(Read::lag).min()? <= LAG_MAX {
+/// etcd counts members for its quorum that kops has removed, and whose volumes are gone.
+///
+/// The backup must be from after an audit has seen that, or from just now. Somebody may have removed them since.
+pub fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let (name, members) = (&cluster.name, cluster.only_listed_members());
+    let listed_at = cluster.data.good_at.filter(|_| !members.is_empty() && cluster.is_running())?;
+    let noticed_at = context.account.memory.of(&Some(name.clone())).only_listed_since;
+    if listed_at < noticed_at.unwrap_or(context.now - STALE_AFTER) {
+        return None;
+    }
+    let message = format!(
+        "etcd of {name} still counts {}, which kops has removed. Its backup from {} lists {} members, so it may lose \
+         its quorum when a control-plane node is replaced.",
+        list(members.iter().map(|member| MemberKey::new(MAIN, member))),
+        utc(listed_at),
+        cluster.data.members.len()
+    );
+    let next_step = advice!("Before the next rolling update, remove them with etcdctl, also from events.");
+    let finding = Finding::warning(Kind::EtcdWarning, message, next_step.topic("change-members"));
+    Some(finding.of_etcd_cluster(&MAIN.into()).with_cause(Cause::ListedMembers(members)))
+}
+
+fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read], newest: &[Read]) -> Option<Finding> {
+    // The hourly read only takes one member's snapshot. At an earlier time, all members may have been switched off.
+    let not_later = all.iter().filter(|other| other.at <= own.at + TAKEN_TOGETHER).unique_by(|other| other.key);
+    if own.lag()? - not_later.filter_map(Read::lag).min()? <= LAG_MAX {
         return None;
     }
     let (key, name, at, data_at) = (own.key, &cluster.name, utc(own.at), utc(own.metadata.data_at));

@@ -2,6 +2,7 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::Doubtful;
+use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::OFF;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{NO_KOPS, count, utc};
@@ -52,7 +53,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
 
 /// A lost cluster is news again if its backups go, too, or if it is deleted with its private keys.
 fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<Cause>) -> Finding {
-    let has_no_backup = cluster.backups.is_empty() && cluster.state_store.failure.is_none();
+    let has_no_backup = cluster.backups.is_empty() && !cluster.has_unlisted_backups;
     let cause = if has_no_backup { Some(Cause::Refusal(ErrorKind::NoBackup)) } else { cause };
     Finding { cause, ..Finding::critical(Kind::VolumeMissing, message, next_step).data_loss_if(true) }
 }
@@ -119,7 +120,7 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
 /// A sentence on what is left to restore from, and a line on the long lock.
 fn backups(cluster: &AuditedCluster) -> String {
     let Some(newest) = cluster.backups.first() else {
-        let is_unread = cluster.state_store.failure.is_some();
+        let is_unread = cluster.has_unlisted_backups;
         return if is_unread { "Its backups can't be read." } else { "No backup of it was found." }.to_owned();
     };
     let (backups, lock) = (count(cluster.backups.len(), "backup"), long_lock(cluster).unwrap_or_default());
@@ -142,6 +143,15 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
         return advice!(
             "etcd may have lost its quorum, because another member's volume may be blank or damaged. If \
              kubectl gets no answer, restore the cluster."
+        )
+        .and(plan);
+    }
+    let members = health.members(&MAIN.into());
+    let with_data = members.iter().filter(|member| member.has_data()).count();
+    if !is_quorum(with_data, members.len() + cluster.only_listed_members().len()) {
+        return advice!(
+            "etcd may have lost its quorum, because it also counts members that kops has removed. That is uncertain, \
+             so don't restore while kubectl works. Otherwise restore the cluster."
         )
         .and(plan);
     }

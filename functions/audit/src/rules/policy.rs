@@ -13,12 +13,16 @@ use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
+use crate::sight::{Source, is_blind};
 
 /// Reports that access to DLM is denied, because that lasts, and hides all findings about the policy.
 ///
 /// Other failures of DLM are only listed as not checked.
 pub fn policy_unreadable(context: &Context) -> Option<Finding> {
     let error = context.account.dlm_failure.as_ref().filter(|error| error.is_denied())?;
+    if is_blind(context, &None, |source| *source == Source::Dlm) {
+        return None;
+    }
     let message = format!("The DLM policy can't be read, so its state and its retention aren't checked:\n{error}");
     let next_step = advice!("When that is solved, audit again:").command(context.shell.audit(None));
     Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Unreadable))

@@ -43,6 +43,15 @@ pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
     findings
 }
 
+/// A record that may have an unfinished restore, and can't be read. Nobody resumes that restore, and no other begins.
+pub fn record_unreadable(context: &Context) -> Vec<Finding> {
+    let findings = context.account.records.iter().filter_map(|(name, records)| {
+        let finding = Finding::critical(Kind::RestoreUnfinished, records.blocked_by.clone()?, "");
+        Some(finding.with_cause(Cause::Unreadable).of_cluster(name).obstacle_if(true))
+    });
+    findings.collect()
+}
+
 /// A restore that only the volumes show, because it is over, or because its record is somewhere else.
 pub fn between_volumes(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     if !cluster.health.is_between_volumes() || cluster.last_restore().is_some_and(Restore::is_unfinished) {

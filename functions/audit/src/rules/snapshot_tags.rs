@@ -204,7 +204,7 @@ fn may_have_been_unused(context: &Context, volume: &Volume, at: Timestamp) -> bo
 
 /// Whether the tags of a volume or snapshot show no mistake by themselves.
 fn fit_together(tags: &Tags) -> bool {
-    WrongTags::find(tags, Vec::new()).is_none()
+    WrongTags::find(tags, Vec::new(), &Tags::new()).is_none()
 }
 
 /// Whether a volume names another member or cluster than its newest snapshot whose tags fit together.

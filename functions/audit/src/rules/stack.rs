@@ -3,8 +3,11 @@
 use etcd_backup_aws::sns::Subscribers;
 use etcd_backup_core::advice::advice;
 
+use crate::cause::Cause;
+use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
+use crate::sight::{Source, is_blind};
 
 /// A stack or a pipeline in the wrong Region would otherwise pass for ever.
 pub fn cluster_missing(context: &Context) -> Option<Finding> {
@@ -21,10 +24,26 @@ pub fn cluster_missing(context: &Context) -> Option<Finding> {
 }
 
 pub fn records_unreadable(context: &Context) -> Option<Finding> {
-    let error = context.account.records_failure.as_ref()?;
+    let error =
+        context.account.records_failure.as_ref().filter(|_| !is_blind(context, &None, |it| *it == Source::Records))?;
     let message = format!("The checks, drills and restores of all clusters are unknown, because {error}");
     let next_step = advice!("When that is solved, audit again:").command(context.shell.audit(None));
     Some(Finding::warning(Kind::NotRestorable, message, next_step))
+}
+
+/// No check replaces this record, because it might accept an emptied etcd.
+pub fn accepted_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    cluster.records?.accepted.as_ref().filter(|accepted| accepted.is_unreadable)?;
+    let name = &cluster.name;
+    let message = format!(
+        "The record of the data that {name} should have can't be read. An emptied etcd may go unnoticed, and no \
+         restore begins before a person has read its plan."
+    );
+    let next_step = advice!("See which data it has now, and accept that if it is right:")
+        .command(context.shell.etcd_backup("accept", name))
+        .then("Otherwise restore an earlier backup:")
+        .command(context.shell.etcd_backup("list", name));
+    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::Unreadable))
 }
 
 pub fn subscriber_missing(context: &Context) -> Option<Finding> {

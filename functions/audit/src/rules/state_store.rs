@@ -10,6 +10,7 @@ use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
+use crate::sight::{Source, is_blind};
 use crate::verdict::check_again;
 
 /// The advice for these kinds is safe while a file is missing in the state store.
@@ -63,6 +64,9 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
 
 pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let error = cluster.state_store.errors().find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
+    if is_blind(context, &Some(cluster.name.clone()), |source| matches!(source, Source::StateStore(_))) {
+        return None;
+    }
     let message = format!(
         "The state store of {} can't be read, so its control files and kops's backups aren't checked:\n{error}",
         cluster.name

@@ -1,7 +1,7 @@
 //! The rules about the volumes that exist.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::tags::{ETCD, Membership, Tags, is_findable, owner};
+use etcd_backup_core::cluster::tags::{ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, is_findable, owner};
 use etcd_backup_core::cluster::{Volume, VolumeState, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::format::utc;
@@ -199,7 +199,11 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     // A lost target tag is taken as present here, because `volume_not_targeted` reports it.
     let mut tags = volume.tags.clone();
     tags.extend(lost_target_tag(context, volume).cloned());
-    let wrong = WrongTags::find(&tags, others)?;
+    // If all volumes have lost a tag, only their snapshots show it. kops itself drops the tag of the old role.
+    let mut earlier = Tags::new();
+    earlier.extend(context.taken_of(&volume.id).iter().flat_map(|one| Tags::clone(&one.tags)));
+    earlier.retain(|key, _| key != ROLE_MASTER || !tags.contains_key(ROLE_CONTROL_PLANE));
+    let wrong = WrongTags::find(&tags, others, &earlier)?;
     let (name, problem, next_step, cause) = match member_question(volume) {
         Some(question) => (volume.id.to_string(), "its tags name two members".to_owned(), question, Cause::TwoMembers),
         None => (

@@ -155,6 +155,7 @@ fn a_member_that_is_behind_does_not_count_for_the_repair_of_another() {
 
 /// All members have stopped in the evening.
 fn park(account: &mut Account) {
+    account.with_control_plane.insert("k8s".into(), 0);
     for member in ["a", "b", "c"] {
         metadata(account, member).data_at = time("21T20:00");
     }

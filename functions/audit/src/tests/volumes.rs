@@ -25,10 +25,17 @@ fn wrong_volumes() {
     assert_snapshot!(found(|account| untag(account, "vol-main-a", CLUSTER)), @"volume_tag_wrong main/a");
     assert_snapshot!(found(|account| tag(account, "vol-main-a", "kubernetes.io/cluster/x", "owned")), @"volume_tag_wrong main/a");
     assert_snapshot!(found(|account| tag(account, "vol-main-a", "k8s.io/etcd/main", "a")), @"volume_tag_wrong main/a");
-    // Old versions of kops don't write this tag.
-    assert_snapshot!(found(|account| {
+    let untag_all = |account: &mut Account| {
         for id in ["vol-main-a", "vol-main-b", "vol-main-c"] {
             untag(account, id, "kubernetes.io/cluster/k8s");
+        }
+    };
+    assert_snapshot!(found(untag_all), @"volume_tag_wrong main");
+    // Old versions of kops don't write this tag.
+    assert_snapshot!(found(|account| {
+        untag_all(account);
+        for snapshot in &mut account.snapshots {
+            std::sync::Arc::make_mut(&mut snapshot.tags).remove("kubernetes.io/cluster/k8s");
         }
     }), @"");
 }

@@ -103,6 +103,12 @@ impl Worker<'_> {
         }
         self.rest_of_record.leased_until = Some(Timestamp::now());
         let record = self.record();
+        if self.restore.stage == Stage::Done
+            && !self.restore.is_drill
+            && let Err(error) = self.context.records.repair_accepted(&record).await
+        {
+            tracing::warn!("{error}");
+        }
         if self.context.save_with_retry(&record).await? && !self.restore.is_running() {
             announce(self.context, &record).await;
         }

@@ -2,28 +2,24 @@
 
 use std::cmp::Ordering;
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source, Verification};
-use etcd_backup_core::cluster::SnapshotState::Pending;
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source};
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Restore, SurvivingData, Warning, fits};
+use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Restore, Warning, fits};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{BackupStore, CREATED, SPEC, Spec, StateStoreError, minor_version, version};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use super::situation::{DataSource, Situation};
-use super::{copy, members, volumes};
+use super::{copy, hold, members, volumes};
 use crate::obstacles::check_duplicates;
 
 /// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
 const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 /// For this time after a restore, a new plan mentions it. The command's error `AlreadyRestored` names this time.
 const RESTORE_MENTIONED_FOR: SignedDuration = SignedDuration::from_hours(24);
-/// An unreadable backup may be this much newer than the chosen one, which is the time between two backups of kops.
-/// Otherwise one member's unreadable snapshot of the same run would hold up a restore.
-const UNREAD_LEAD_MAX: SignedDuration = SignedDuration::from_mins(15);
 
 /// Makes the plan for a situation.
 ///
@@ -55,6 +51,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         warnings.extend(encryption_config_warning(situation, &backup, data.as_ref()));
     }
     warnings.extend(is_new.then_some(Warning::NewKeys));
+    warnings.extend(situation.backups.is_accepted_unreadable().then_some(Warning::AcceptedUnreadable));
     if situation.event.wants_newest() && has_older_copies(situation) {
         warnings.push(Warning::OlderCopies);
     }
@@ -73,7 +70,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         event: situation.event.clone(),
         began_at,
         made_at: now,
-        surviving_data: surviving_data(situation, &state, &backup, began_at),
+        hold: hold::first(situation, &state, &backup, began_at),
         state,
         bad_backups: health.bad_backups(),
         is_other_cluster: is_other_cluster(situation, data.as_ref()),
@@ -119,38 +116,6 @@ fn is_other_cluster(situation: &Situation, data: Option<&DataToWrite>) -> bool {
     let newest = situation.backups.good().next().map(|(_, metadata)| metadata);
     situation.warnings.iter().any(says_so)
         || newest.zip(data).is_some_and(|(newest, data)| newest.is_other_cluster(&data.metadata))
-}
-
-/// What may have newer data than the backup: a volume, or a backup that could not be read when the plan began.
-fn surviving_data(
-    situation: &Situation,
-    state: &ClusterState,
-    backup: &Backup,
-    began_at: Timestamp,
-) -> Option<SurvivingData> {
-    if *state != ClusterState::Lost {
-        let mut of_main = situation.volumes().into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
-        let with_data = of_main.find(|volume| !volume.is_staged());
-        return Some(with_data.map_or(SurvivingData::OtherVolume, |volume| SurvivingData::Volume(volume.id.clone())));
-    }
-    if situation.event.wants_newest() && !situation.event.copy && may_miss_newer_backup(situation, backup) {
-        return Some(SurvivingData::UnreadBackups);
-    }
-    let mut of_main =
-        situation.cluster().snapshots.into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
-    let unread = of_main.find(|snapshot| {
-        snapshot.started >= backup.at && (snapshot.state == Pending || snapshot.started >= began_at)
-    })?;
-    Some(SurvivingData::PendingSnapshot(unread.id.clone()))
-}
-
-/// Whether the state store couldn't be listed, or a backup that is clearly newer than the chosen one couldn't be read.
-fn may_miss_newer_backup(situation: &Situation, chosen: &Backup) -> bool {
-    let (store, backups) = (&situation.inventory.state_store, &situation.backups);
-    // A failed download is a failure too, but then the cluster's files were found.
-    let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
-    let mut newer = backups.all.iter().filter(|other| other.at > chosen.at + UNREAD_LEAD_MAX);
-    is_unlisted || newer.any(|other| matches!(backups.known.get(&other.id), Some(Verification::Unreadable(_))))
 }
 
 /// Whether kops has written all private keys, and has created blank volumes, since a backup.

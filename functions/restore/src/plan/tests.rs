@@ -33,7 +33,7 @@ fn plan(part: fn(&Plan) -> String, change: impl FnOnce(&mut Inventory, &mut Even
 }
 
 fn surviving_data(plan: &Plan) -> String {
-    plan.surviving_data.as_ref().map_or("lost".to_owned(), brief)
+    plan.hold.as_ref().map_or("lost".to_owned(), brief)
 }
 
 fn members(plan: &Plan) -> String {

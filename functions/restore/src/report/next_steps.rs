@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::format::{NO_KOPS, list};
 use etcd_backup_core::ids::{BackupId, MAIN, MemberKey, VolumeId};
-use etcd_backup_core::restore::{Action, Drift, Event, IDLE_MAX, MovedVolume, Plan, Restore, Stage, SurvivingData};
+use etcd_backup_core::restore::{Action, Drift, Event, Hold, IDLE_MAX, MovedVolume, Plan, Restore, Stage};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::Deletion;
@@ -34,7 +34,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         // These come before the backup below. If a namespace was deleted, the next plan would otherwise lack it.
         steps.extend(other_remedies(plan, state, shell));
     }
-    if matches!(plan.surviving_data, Some(SurvivingData::Volume(_))) && plan.event.wants_newest() {
+    if matches!(plan.hold, Some(Hold::Volume(_))) && plan.event.wants_newest() {
         steps.push(
             advice!(
                 "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you \
@@ -43,7 +43,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
             .command(shell.etcd_backup("backup", plan.cluster())),
         );
     }
-    if plan.surviving_data == Some(SurvivingData::UnreadBackups) {
+    if plan.hold == Some(Hold::UnreadBackups) {
         steps.push(
             "Newer backups may exist. To lose less, first solve the warning's cause, and then plan again.".into(),
         );

@@ -6,7 +6,7 @@ use etcd_backup_core::backup::{BackupMetadata, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::{count, duration, list, reported, sanitize, to_the_second, utc, with_age};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
-use etcd_backup_core::restore::{CancelReason, Drift, Plan, Restore, Stage, SurvivingData, Warning};
+use etcd_backup_core::restore::{CancelReason, Drift, Hold, Plan, Restore, Stage, Warning};
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
@@ -16,8 +16,8 @@ use super::Report;
 /// For this time after its end, kops has no newer backup than the one that a restore has read.
 const JUST_NOW: SignedDuration = SignedDuration::from_mins(5);
 
-/// The summary of a plan. `surviving_data` is why an event that asked for a restore has only got a plan.
-pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&SurvivingData>, report: Report) -> String {
+/// The summary of a plan. `hold` is why an event that asked for a restore has only got a plan.
+pub fn of_plan(plan: &Plan, state: &ClusterState, hold: Option<&Hold>, report: Report) -> String {
     let id = &plan.id;
     let cluster = plan.cluster();
     let mut headline = match plan.event.named_restore() {
@@ -31,17 +31,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, surviving_data: Option<&Surviv
     if !matches!(state, ClusterState::BetweenVolumes { .. } | ClusterState::NoQuorum(_)) {
         headline += " Nothing has been changed.";
     }
-    if let Some(surviving_data) = surviving_data {
-        let why = match surviving_data {
-            SurvivingData::Volume(id) => format!("the cluster still has the volume {id} of main"),
-            SurvivingData::OtherVolume => "the cluster doesn't count as lost".to_owned(),
-            SurvivingData::PendingSnapshot(id) => {
-                format!("the newer snapshot {id} wasn't completed when the plan began")
-            }
-            SurvivingData::UnreadBackups => "not all backups could be read".to_owned(),
-        };
-        headline += &format!("\nThe restore has not begun, because {why}.");
-    }
+    headline.extend(hold.map(|why| format!("\nThe restore has not begun, because {why}.")));
     let mut rows = plan_rows(plan, report.now);
     // The rows about the volumes say that the old ones are gone.
     if *state != ClusterState::Lost || plan.state != ClusterState::Lost {

@@ -26,6 +26,9 @@ pub struct Accepted {
     pub foreign_member_ids: BTreeSet<u64>,
     /// When a person has run `accept`. `None` if a check or a restore has chosen the cluster.
     pub by_person_at: Option<Timestamp>,
+    /// Whether this stands for a record that can't be read. Only `accept` or a finished restore may replace that.
+    #[serde(skip)]
+    pub is_unreadable: bool,
 }
 
 impl Accepted {
@@ -37,6 +40,10 @@ impl Accepted {
     /// Accepts that the cluster was deleted, and that a new one with its name has nothing to do with it.
     pub fn deletion(now: Timestamp) -> Self {
         Self { since: now, starts_afresh: true, by_person_at: Some(now), ..Self::default() }
+    }
+
+    pub fn unreadable() -> Self {
+        Self { is_unreadable: true, ..Self::default() }
     }
 
     /// The time of the accepted deletion, if that is the latest choice.

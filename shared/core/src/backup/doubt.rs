@@ -192,6 +192,11 @@ impl Backups {
         self.accepted.as_ref().filter(|accepted| accepted.data.is_some())
     }
 
+    /// Whether the record of the accepted cluster exists, and can't be read.
+    pub fn is_accepted_unreadable(&self) -> bool {
+        self.accepted.as_ref().is_some_and(|accepted| accepted.is_unreadable)
+    }
+
     /// Whether a backup's cluster has taken the place of another one in the 7 days before the backup.
     ///
     /// It hasn't if it was there first, and has come back. Test: `without_a_record_the_last_week_is_compared`.

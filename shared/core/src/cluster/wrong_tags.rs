@@ -37,9 +37,9 @@ impl WrongTags {
     /// Finds the wrong tags of a volume. `None` if all are right.
     ///
     /// `others` has the tags of the cluster's other etcd volumes. They show whether a role or the tag `owned` is
-    /// missing, because old versions of kops don't write all of those.
-    pub fn find(tags: &Tags, others: Vec<&Tags>) -> Option<Self> {
-        let Some((right, foreign)) = corrections(tags, others) else {
+    /// missing, because old versions of kops don't write all of those. So do the tags that it had `earlier`.
+    pub fn find(tags: &Tags, others: Vec<&Tags>, earlier: &Tags) -> Option<Self> {
+        let Some((right, foreign)) = corrections(tags, others, earlier) else {
             return Membership::of(tags)?.err().map(Self::Unclear);
         };
         let mut actual = tags.clone();
@@ -87,7 +87,7 @@ impl WrongTags {
 /// The right values of tags that are wrong or missing, and the keys of tags that must be deleted.
 ///
 /// `None` if it is unclear which member the volume belongs to.
-fn corrections<'a>(tags: &'a Tags, mut peers: Vec<&Tags>) -> Option<(Tags, Vec<&'a str>)> {
+fn corrections<'a>(tags: &'a Tags, mut peers: Vec<&Tags>, earlier: &Tags) -> Option<(Tags, Vec<&'a str>)> {
     let (cluster, key) = owner(tags)?;
     let owned = format!("{CLUSTER_OWNED}{cluster}");
     let etcd = format!("{ETCD}{}", key.etcd_cluster);
@@ -99,7 +99,7 @@ fn corrections<'a>(tags: &'a Tags, mut peers: Vec<&Tags>) -> Option<(Tags, Vec<&
     let mut right = Tags::new();
     for (key, value) in [(owned.as_str(), "owned"), (ROLE_MASTER, "1"), (ROLE_CONTROL_PLANE, "1")] {
         let peers_have_it = !peers.is_empty() && peers.iter().all(|peer| peer.contains_key(key));
-        if tags.contains_key(key) || peers_have_it {
+        if tags.contains_key(key) || peers_have_it || earlier.contains_key(key) {
             right.insert(key.to_owned(), value.to_owned());
         }
     }
@@ -168,7 +168,7 @@ mod tests {
         }
         let other = tags(OTHER);
         let others = if is_alone { vec![] } else { vec![&other] };
-        let Some((right, foreign)) = corrections(&changed, others) else {
+        let Some((right, foreign)) = corrections(&changed, others, &Tags::new()) else {
             return "unclear".to_owned();
         };
         let right = right.iter().map(|(key, value)| format!("{key}={value}"));

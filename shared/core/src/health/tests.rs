@@ -91,6 +91,7 @@ fn health_with(volumes: &[Volume], backups: &Backups, state_store: &StateStore) 
         volumes: volumes.iter().collect(),
         etcd: &Cluster::find(name, volumes, []),
         nodes: &[("i-1".into(), node)].into(),
+        listed_members: &[],
         has_groups: true,
         state_store,
         backups,
@@ -203,6 +204,7 @@ fn the_spec_only_names_the_members_if_no_volume_does() {
 #[test]
 fn a_removed_member_does_not_count() {
     let of_main = BackupStore {
+        is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: MAIN.into(),
         location: S3Prefix::parse("s3://state/k8s/backups/etcd/main").unwrap(),

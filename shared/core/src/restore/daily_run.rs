@@ -24,9 +24,12 @@ pub struct DailyRun {
     pub long_lock: Option<LongLock>,
     /// Why the run could not lock a snapshot.
     pub lock_failure: Option<String>,
-    /// When to try the lock again, because DLM's run was still under way.
+    /// When to try the lock again, because DLM's run was still under way, or AWS has failed temporarily.
     #[serde(default)]
     pub lock_again_at: Option<Timestamp>,
+    /// When the newest backup must be read next. `None` while the cluster doesn't run.
+    #[serde(default)]
+    pub next_read_at: Option<Timestamp>,
 }
 
 /// A lock of 90 days on the last good snapshot before a loss.

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::event::Event;
+use super::hold::Hold;
 use super::record::Record;
 use super::warning::Warning;
 use crate::backup::{Backup, BackupMetadata, Unusable};
@@ -43,8 +44,9 @@ pub struct Plan {
     pub has_unfilled_member: bool,
     /// Whether the data is known to be of another Kubernetes cluster than an earlier or a later backup.
     pub is_other_cluster: bool,
-    /// What may have newer data than the backup. With `None`, a restore may begin without a question.
-    pub surviving_data: Option<SurvivingData>,
+    /// The first reason why a person should read the plan. With `None`, a restore may begin without a question.
+    #[serde(rename = "surviving_data")]
+    pub hold: Option<Hold>,
     /// What people should know before they agree.
     pub warnings: Vec<Warning>,
     /// What was not looked at.
@@ -60,19 +62,6 @@ pub struct DataToWrite {
     pub etcd_version: String,
     /// What has changed in EC2 since the backup.
     pub drift: Drift,
-}
-
-/// Something of a cluster that may have newer data than the backup.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SurvivingData {
-    /// A volume with the etcd tag or the `Name` of a member of `main`, unless it is only staged.
-    Volume(VolumeId),
-    /// Another volume, which [`Plan::state`] describes.
-    OtherVolume,
-    /// A snapshot that is no older than the backup, and couldn't be read: it is pending, or began after the plan did.
-    PendingSnapshot(SnapshotId),
-    /// Backups that couldn't be listed, or a newer one that couldn't be read. A warning of the plan says why.
-    UnreadBackups,
 }
 
 /// The replacement of a member's volume by another one.

@@ -59,6 +59,9 @@ pub struct Status {
     /// For a plan which warns that the cluster was already restored: when that restore created its volumes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub already_restored_at: Option<Timestamp>,
+    /// For a plan: why it is only applied if a person answers the question, or names its id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_because: Option<String>,
     /// The beginning of `text`: everything except the warnings, the problem and the next steps.
     pub summary: String,
     /// What people should know.

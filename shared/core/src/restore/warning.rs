@@ -56,6 +56,7 @@ pub enum Warning {
     },
     /// When the cluster's volumes were created, and by which restore, if that is the record's latest.
     AlreadyRestored(Timestamp, Option<RestoreId>),
+    AcceptedUnreadable,
     // During a restore
     NoRollback(VolumeId, AwsError),
     NotAttached(MemberKey, String),
@@ -85,6 +86,7 @@ impl Warning {
                 | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
             ) => stage == Stage::Done && !is_drill,
             Self::KeyUnusable(..) => stage == Stage::Done,
+            Self::AcceptedUnreadable => stage == Stage::Done && !is_drill,
             Self::AlreadyRestored(..) => true,
             _ => false,
         }
@@ -212,6 +214,11 @@ impl Warning {
                 advice!("That was the restore {id}. To see its last steps:")
                     .command(shell.etcd_backup("status", cluster))
             })),
+            Self::AcceptedUnreadable => advice!(
+                "Check the contents. The record of the data that {cluster} should have can't be read, so this backup \
+                 may be of an etcd that was emptied. To see the other backups:"
+            )
+            .command(shell.etcd_backup("list", cluster)),
             Self::NoRollback(volume, error) => advice!(
                 "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, \
                  and restore that:"

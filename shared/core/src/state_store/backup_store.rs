@@ -42,6 +42,8 @@ pub struct BackupStore {
     pub files: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,
+    /// Whether [`SPEC`] was read, and has no spec.
+    pub is_spec_invalid: bool,
     /// The time between two backups, if kops's spec names it.
     pub backup_interval: Option<SignedDuration>,
     /// S3's header `x-amz-expiration` for the files that a lifecycle rule will delete.
@@ -80,6 +82,7 @@ enum Flaw {
     /// There is neither a control file nor a backup.
     Empty,
     Expires(BTreeMap<String, String>),
+    SpecInvalid,
 }
 
 /// The risk that etcd-manager empties or overwrites an etcd cluster.
@@ -119,7 +122,7 @@ impl BackupStore {
             self.files.iter().filter(|file| file.ends_with(COMMAND)).take(COMMANDS_MAX).cloned().collect();
         let newest_backup = self.newest_backup(now);
         let missing = match (self.files.contains(CREATED), self.files.contains(SPEC)) {
-            (true, true) => None,
+            (true, true) => self.is_spec_invalid.then_some(Flaw::SpecInvalid),
             (false, true) => Some(Flaw::CreatedMissing),
             (true, false) => Some(Flaw::SpecMissing),
             (false, false) if newest_backup.is_none() => Some(Flaw::Empty),
@@ -158,7 +161,7 @@ impl BackupStoreProblem {
         match self.fault {
             Flaw::CommandWaits | Flaw::CreatedMissing | Flaw::BothMissing => Risk::AnyTime,
             // If the backup store is empty, the control-plane nodes may use another one.
-            Flaw::SpecMissing | Flaw::Empty | Flaw::Expires(_) => Risk::Possible,
+            Flaw::SpecMissing | Flaw::SpecInvalid | Flaw::Empty | Flaw::Expires(_) => Risk::Possible,
         }
     }
 
@@ -177,6 +180,10 @@ impl BackupStoreProblem {
             Flaw::SpecMissing => format!(
                 "The file etcd-cluster-spec of {name} is missing in the state store. Without it, etcd-manager makes no \
                  backups after its leader has restarted."
+            ),
+            Flaw::SpecInvalid => format!(
+                "The file etcd-cluster-spec of {name} in the state store is empty or damaged. Without a valid one, \
+                 etcd-manager makes no backups after its leader has restarted."
             ),
             Flaw::BothMissing => format!(
                 "The files etcd-cluster-created and etcd-cluster-spec of {name} are missing in the state store. The \
@@ -234,7 +241,7 @@ impl BackupStoreProblem {
             Flaw::SpecMissing => {
                 advice!("Write both files again, because the other one is probably as old.").and(repair)
             }
-            Flaw::BothMissing => advice!("Write both files again.").and(repair),
+            Flaw::SpecInvalid | Flaw::BothMissing => advice!("Write both files again.").and(repair),
             Flaw::Empty => advice!(
                 "kops before 1.12 has no such files: then don't write them. If all your clusters are that old, set the \
                  stack's parameter StateStore to none. The steps below are only for a cluster with a newer kops. Find \
@@ -326,6 +333,7 @@ mod tests {
             SPEC,
         ];
         BackupStore {
+            is_spec_invalid: false,
             cluster: "k8s.mycompany.tld".into(),
             etcd_cluster: "main".into(),
             location: S3Prefix::parse("s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main").unwrap(),

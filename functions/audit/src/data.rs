@@ -1,0 +1,46 @@
+//! What the backups that were read show of a cluster's data: how old it is, and which members etcd has.
+
+use etcd_backup_core::backup::{Backup, Backups, STALE_AFTER};
+use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::restore::Check;
+use jiff::{SignedDuration, Timestamp};
+
+#[derive(Debug, Default)]
+pub struct Data {
+    /// The time of the newest good data. A stale backup is later than its data.
+    pub good_at: Option<Timestamp>,
+    /// The newest backups that are clearly later than that, although they were read.
+    pub damaged: Option<Backup>,
+    pub stale: Option<Backup>,
+    /// How often the schedule reads a backup.
+    pub read_interval: SignedDuration,
+    /// etcd's own list of the members of `main`, from the backup with that data. Empty if that is of another etcd.
+    pub members: Vec<String>,
+}
+
+impl Data {
+    pub fn new(backups: &Backups, etcd: &Cluster, check: Option<&Check>, now: Timestamp) -> Self {
+        let accepted = backups.good().filter(|(backup, _)| !backup.is_from_future(now) && !backups.is_foreign(backup));
+        let Some((good, metadata)) = accepted.max_by_key(|(backup, data)| (data.state_at(backup.at), backup.at)) else {
+            return Self::default();
+        };
+        let good_at = metadata.state_at(good.at);
+        let later = || backups.all.iter().filter(|one| one.at > good_at + STALE_AFTER && !one.is_from_future(now));
+        // Only the check remembers that a backup can't be read.
+        let plan = check.and_then(|check| check.outcome.as_ref().ok());
+        let is_unusable = |one: &&Backup| {
+            backups.is_damaged(one) || plan.is_some_and(|plan| plan.bad_backups.backups().any(|bad| bad.id == one.id))
+        };
+        let is_stale = |one: &&Backup| backups.metadata(one).is_some_and(|data| data.is_stale(one.at));
+        let has_volume = |name: &String| etcd.volumes.keys().any(|key| key.is_main() && key.member == *name);
+        // A restore gives etcd the members of its volumes.
+        let is_of_volumes = metadata.members.iter().any(has_volume) && Some(good_at) >= etcd.restored_at();
+        Self {
+            good_at: Some(good_at),
+            damaged: later().find(is_unusable).cloned(),
+            stale: later().find(is_stale).cloned(),
+            read_interval: good.read_interval(Some(metadata)),
+            members: if is_of_volumes { metadata.members.clone() } else { Vec::new() },
+        }
+    }
+}

@@ -1,0 +1,85 @@
+"""Weeks of routine work on a living etcd send no alert. `DAYS=60` runs more than CI does."""
+
+import os
+
+import pytest
+
+from harness.images import put_on, sound_image
+from harness.stack import STORE, Stack
+
+pytestmark = pytest.mark.slow
+
+DAYS = int(os.environ.get("DAYS", "2"))
+
+
+class Routine:
+    def __init__(self, aws, settings):
+        aws.take_usual_time()
+        self.aws, self.stack = aws, Stack(aws, DRILL_INTERVAL_DAYS="7", **settings)
+        self.cluster = self.stack.add_cluster(control_plane_nodes=3)
+        self.cluster.write_spec(STORE)
+        self.cluster.let_etcd_live()
+
+    def wait(self, **duration):
+        self.stack.run(**duration)
+        sent = [one for one in self.aws.messages if not one["subject"].startswith("The restore of")]
+        assert not sent, f"{self.aws.now}: {sent[0]['subject']}\n{sent[0]['message']}"
+
+    def until(self, hour):
+        self.wait(minutes=15)
+        while (self.aws.now.hour, self.aws.now.minute // 15) != (hour, 0):
+            self.wait(minutes=15)
+
+    def roll(self):
+        for node in self.cluster.control_plane_nodes:
+            self.aws.boto("ec2").terminate_instances(InstanceIds=[node])
+            self.wait(minutes=15)
+
+    def upgrade(self):
+        self.cluster.write_spec(STORE, kubernetes="1.35.1")
+        self.roll()
+
+    def restore(self):
+        assert self.aws.command("restore", self.cluster.name, "--yes").returncode == 0
+
+    def _set_members_of_etcd(self, members):
+        images = {f"{etcd}/{one}": sound_image(etcd, members, one) for etcd in ("main", "events") for one in members}
+        put_on(self.aws, self.cluster, images)
+
+    def shrink(self):
+        left = [id for member, id in self.cluster.volumes.items() if member[-1] != "a"]
+        self._set_members_of_etcd("a")
+        self.cluster.delete_groups("bc")
+        self.cluster.update_by_kops(members="a")
+        self.cluster.write_spec(STORE)
+        self.aws.boto("ec2").delete_tags(Resources=left)
+        self.roll()
+
+    def grow(self):
+        self.cluster.update_by_kops(members="abc")
+        self.cluster.write_spec(STORE)
+        self.aws.advance(minutes=8)
+        self._set_members_of_etcd("abc")
+        self.wait(minutes=15)
+        self.cluster.back_up()
+
+
+@pytest.mark.parametrize("settings", [{}, {"HOURLY_RETAIN_COUNT": "0"}, {"STATE_STORE": "none"}], ids=str)
+def test_routine_work_sends_no_alert(aws, settings):
+    routine = Routine(aws, settings)
+    rare = [routine.shrink, routine.grow, routine.upgrade, routine.restore]
+    for day in range(DAYS):
+        routine.until(10)
+        if day % 7 == 0:
+            routine.roll()
+        for index, work in enumerate(rare):
+            if day == index * DAYS // len(rare):
+                work()
+                routine.wait(hours=2)
+        routine.until(20)
+        routine.cluster.scale_groups(0)
+        # On some days, the cluster is still parked during the daily run and the daily check.
+        routine.until(5 + day % 2 * 3)
+        routine.cluster.scale_groups(1)
+    routine.until(12)
+    assert routine.stack.text.startswith("OK")
