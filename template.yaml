@@ -428,8 +428,6 @@ Resources:
                 - ec2:CreateSnapshot
                 - ec2:CreateVolume
                 - !If [LocksSnapshots, ec2:LockSnapshot, !Ref AWS::NoValue]
-                - ebs:ListSnapshotBlocks
-                - ebs:GetSnapshotBlock
               Resource:
                 - !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:*:volume/vol-????????*
                 - !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:*:snapshot/snap-????????*
@@ -444,6 +442,18 @@ Resources:
                   aws:ResourceTag/etcd-backup/restore: 'true'
                   aws:ResourceTag/etcd-backup/cluster: 'true'
                   aws:ResourceTag/etcd-backup/replaced-by: 'true'
+            # A role tag isn't enough to read blocks. The snapshots of root volumes have it, and hold the CA's key.
+            - Effect: Deny
+              Action: [ebs:ListSnapshotBlocks, ebs:GetSnapshotBlock]
+              Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}:*:snapshot/*
+              Condition:
+                'Null':
+                  aws:ResourceTag/k8s.io/etcd/main: 'true'
+                  aws:ResourceTag/k8s.io/etcd/events: 'true'
+                  aws:ResourceTag/k8s.io/etcd/cilium: 'true'
+                  aws:ResourceTag/k8s.io/etcd/leases: 'true'
+                  aws:ResourceTag/etcd-backup/restore: 'true'
+                  aws:ResourceTag/etcd-backup/cluster: 'true'
             # Otherwise it could read any snapshot: it could tag it, or make it the parent of one of its own.
             - Effect: Deny
               Action: [ec2:CreateTags, ebs:StartSnapshot]

@@ -433,7 +433,10 @@ def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
 def main() -> None:
     lambda_runtime.binary = lambda name: lambda_runtime.ROOT / "target/release" / name
     patch("harness.command.binary", lambda_runtime.binary).start()
-    parts = {part.__name__: part for part in (cold_start, plan, hourly_read, restore, file, audit, velero, objects, replay, history)}
+    parts = {
+        part.__name__: part
+        for part in (cold_start, plan, hourly_read, restore, file, audit, velero, objects, replay, history)
+    }
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()

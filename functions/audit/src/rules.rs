@@ -8,6 +8,7 @@
 //! `healthy` in `tests.rs`, and to `_configuration` in `tests/harness/fleet.py`.
 
 mod deadlines;
+mod duplicates;
 mod etcd;
 mod losses;
 mod old_data;
@@ -124,7 +125,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
             etcd::members_only_listed(context, cluster),
             losses::volume_missing(context, cluster),
             losses::volumes_detached(context, cluster),
-            volumes::volume_duplicated(context, cluster),
+            duplicates::volume_duplicated(context, cluster),
             volumes::volume_untagged(context, cluster),
             volumes::volume_unexplained(context, cluster),
             restores::between_volumes(context, cluster),

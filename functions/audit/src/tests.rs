@@ -196,6 +196,7 @@ fn plan(at: &str) -> Plan {
         has_unfilled_member: false,
         is_other_cluster: false,
         hold: None,
+        has_old_data: false,
         warnings: Vec::new(),
         unchecked: Vec::new(),
         state: etcd_backup_core::state::ClusterState::Lost,

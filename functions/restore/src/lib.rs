@@ -32,8 +32,8 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, ListedBackup, Outdated, Problem, Record, Restore,
-    Status, TakenSnapshot, Warning,
+    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, Hold, ListedBackup, Outdated, Problem, Record,
+    Restore, Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
@@ -220,10 +220,13 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
         }
     }
     let (plan, backup) = planned?;
-    if plan.hold.is_some() {
+    if let Some(hold) = &plan.hold {
+        let may_be_repeated = hold.only_stops_event() || *hold == Hold::AlreadyRestored;
         let report = context.report(Action::Restore);
         return Ok(match record.latest() {
-            Some(last) if last.done_at() > Some(report.now - REPEATED_WITHIN) => report.of_plan_after(last, plan),
+            Some(last) if may_be_repeated && last.done_at() > Some(report.now - REPEATED_WITHIN) => {
+                report.of_plan_after(last, plan)
+            }
             _ => report.of_plan(&plan, &plan.state, None),
         });
     }

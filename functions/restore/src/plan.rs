@@ -5,19 +5,21 @@ mod decide;
 mod hold;
 mod members;
 mod permissions;
+mod repeat;
 mod situation;
 #[cfg(test)]
 mod tests;
 mod volumes;
 mod zones;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::{Aws, dlm, ec2, kms};
 use etcd_backup_backups::select::{Choice, choose, from_file, pick, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
 use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupWarning, Next, Source};
 use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Check, DataToWrite, Drift, Event, Plan, Problem, Warning};
@@ -211,9 +213,21 @@ async fn attempt(
     // A drill of a replica must show that it needs nothing of the original.
     inventory.state_store =
         if is_drill { catalog.state_store } else { state_store::of_nodes(aws, catalog.state_store).await };
+    let of_main = inventory.snapshots.iter().filter(|one| one.is_usable() && one.may_be_of_main());
+    let (listed, unlisted): (BTreeSet<_>, _) =
+        of_main.map(|snapshot| &snapshot.volume_id).partition(|id| inventory.volume(id).is_some());
+    let mut snapshotted_volumes = ec2::volumes_by_id(aws, &unlisted).await?;
+    snapshotted_volumes.extend(listed.into_iter().filter_map(|id| inventory.volume(id)).cloned());
+    let mut written = Vec::new();
+    if purpose == Purpose::Restore && inventory.volumes.iter().any(|volume| volume.is_from_snapshot) {
+        written = ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, event.cluster.as_str()), None).await?;
+    }
     let situation = Situation {
+        written,
         event,
         settings,
+        snapshotted_volumes,
+        restores,
         backups: catalog.backups,
         source,
         warnings,
@@ -225,8 +239,7 @@ async fn attempt(
     let of_image =
         obstacles::check_control_plane(context, &plan, &situation.inventory, |id| plan.has_volume(id)).await?;
     plan.warnings.extend(of_image);
-    plan.warnings.extend(decide::already_restored(&plan, &situation, restores.latest()));
-    permissions::check_volumes(aws, &plan, &situation).await?;
+    permissions::check_volumes(aws, &mut plan, &situation).await?;
     let of_key = permissions::key_warning(aws, &plan, &situation.inventory.snapshots).await;
     plan.warnings.splice(..0, of_key);
     plan.warnings.sort_by_key(|warning| warning.unfinished_restore().is_none());

@@ -126,6 +126,8 @@ pub fn at_creation(of_member: &Tags, key: &MemberKey, restore: &Restore, setting
 pub fn of_written_snapshot(restore: &Restore) -> Tags {
     let mut tags = unused(restore);
     tags.insert(tags::WRITTEN_FOR.to_owned(), restore.plan.cluster().to_string());
+    let data = restore.plan.metadata().filter(|_| !restore.is_drill);
+    tags.extend(data.map(|metadata| (tags::DATA.to_owned(), metadata.sha256.clone())));
     tags
 }
 
@@ -140,7 +142,9 @@ fn unused(restore: &Restore) -> Tags {
 /// need at least three other tags on a volume, so ours fit within [`TAGS_MAX`].
 /// Test: `test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands`.
 pub fn of_rollback(key: &MemberKey, restore: &Restore, settings: &Settings) -> Tags {
-    let mut tags = restore.plan.members[key].new.as_ref().map(|new| new.tags.clone()).unwrap_or_default();
+    let new = restore.plan.members[key].new.as_ref();
+    let mut tags = new.map(|new| new.tags.clone()).unwrap_or_default();
+    tags.extend(new.filter(|new| new.rollback_needs_dropped_tags).into_iter().flat_map(|new| new.dropped_tags.clone()));
     tags.retain(|key, _| is_optional(key, settings));
     tags.extend([
         (tags::CLUSTER.to_owned(), restore.plan.cluster().to_string()),

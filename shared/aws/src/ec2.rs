@@ -70,7 +70,7 @@ pub async fn cluster_volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Vol
 /// The snapshots of a cluster that have an etcd tag or one of ours.
 ///
 /// Velero copies the cluster's tags to the snapshots of pods' volumes, of which an account can have 200,000. So EC2
-/// must leave those out. This asks for no pages, because EC2 would cut all snapshots into pages before it filters them.
+/// must leave those out. This first asks for no pages, because EC2 would cut all snapshots into pages before it filters them.
 pub async fn cluster_snapshots(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Snapshot>, AwsError> {
     snapshots_with_any_tag(aws, cluster, [&format!("{ETCD}*"), &format!("{OURS}*")]).await
 }
@@ -82,7 +82,7 @@ pub async fn control_plane_snapshots(aws: &Aws, cluster: &ClusterName) -> Result
 
 async fn snapshots_with_any_tag(aws: &Aws, cluster: &ClusterName, keys: [&str; 2]) -> Result<Vec<Snapshot>, AwsError> {
     let has_key = sdk_filter(has_tag_key(keys));
-    let list = |filter| read_snapshots(own_snapshots(aws, filter).filters(has_key.clone()), |_| true);
+    let list = |filter| at_once_or_by_pages(own_snapshots(aws, filter).filters(has_key.clone()));
     of_cluster(cluster, list, |found| &found.id).await
 }
 
@@ -131,7 +131,21 @@ pub async fn volumes(aws: &Aws, filter: Filter) -> Result<Vec<Volume>, AwsError>
 /// With a page size, EC2 cuts the account's snapshots into pages first, and filters each page afterwards (aws-sdk-php,
 /// issue 699). This is better if most of them match.
 pub async fn snapshots(aws: &Aws, filter: Filter, page_size: Option<i32>) -> Result<Vec<Snapshot>, AwsError> {
-    read_snapshots(own_snapshots(aws, filter).set_max_results(page_size), |_| true).await
+    match page_size {
+        Some(size) => read_snapshots(own_snapshots(aws, filter).max_results(size), |_| true).await,
+        None => at_once_or_by_pages(own_snapshots(aws, filter)).await,
+    }
+}
+
+/// A list without pages is the fastest, but EC2's API reference warns that it can time out.
+async fn at_once_or_by_pages(describe: DescribeSnapshotsFluentBuilder) -> Result<Vec<Snapshot>, AwsError> {
+    match read_snapshots(describe.clone(), |_| true).await {
+        Err(error) if error.is_transient && !is_throttling(&error) && error.cause.is_none() => {
+            tracing::warn!("{error}. Listing by pages.");
+            read_snapshots(describe.max_results(PAGE_SIZE), |_| true).await
+        }
+        listed => listed,
+    }
 }
 
 fn own_snapshots(aws: &Aws, filter: Filter) -> DescribeSnapshotsFluentBuilder {
@@ -143,7 +157,7 @@ pub async fn snapshots_by_id(aws: &Aws, ids: &[SnapshotId]) -> Result<Vec<Snapsh
     let mut found = Vec::new();
     for ids in ids.chunks(FILTER_VALUES_MAX) {
         let filter = sdk_filter(("snapshot-id".to_owned(), ids.iter().map(SnapshotId::to_string).collect()));
-        found.extend(read_snapshots(aws.ec2().describe_snapshots().filters(filter), |_| true).await?);
+        found.extend(at_once_or_by_pages(aws.ec2().describe_snapshots().filters(filter)).await?);
     }
     Ok(found)
 }
@@ -230,6 +244,14 @@ pub async fn may_create_volume(aws: &Aws, new: &NewVolume, zone: &str, tags: &Ta
     }
 }
 
+/// Asks whether a snapshot with these tags would be allowed, without taking it.
+pub async fn may_create_snapshot(aws: &Aws, volume: &VolumeId, tags: &Tags) -> Result<(), AwsError> {
+    let tags = sdk_specification(types::ResourceType::Snapshot, tags);
+    let create = aws.ec2().create_snapshot().volume_id(volume.as_str()).tag_specifications(tags);
+    let answer = create.dry_run(true).customize().config_override(one_short_attempt()).send().await;
+    unless_forbidden(answer.map_err(aws_error("ec2:CreateSnapshot")))
+}
+
 /// Asks whether the tags of a volume may be changed, without changing them.
 pub async fn may_change_tags(aws: &Aws, volume: &VolumeId, deleted: &[&str], added: &Tags) -> Result<(), AwsError> {
     // The volume is in use. With a value that no tag has, even a real call would delete nothing.
@@ -248,12 +270,17 @@ fn one_short_attempt() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled()).timeout_config(timeouts)
 }
 
-/// A dry run for tags only stands in for the real calls, so only these errors say something about them.
+/// A dry run for tags or a snapshot only stands in for the real calls, so only these errors say something about them.
 fn unless_forbidden<T>(answer: Result<T, AwsError>) -> Result<(), AwsError> {
     match answer {
-        Err(error) if error.is("UnauthorizedOperation") || error.is("TagPolicyViolation") => Err(error),
+        Err(error) if is_forbidden(&error) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Whether IAM or a policy of the organization has refused a call. With other tags, it may be allowed.
+pub fn is_forbidden(error: &AwsError) -> bool {
+    error.is_denied() || error.is("TagPolicyViolation")
 }
 
 fn volume_request(aws: &Aws, new: &NewVolume, zone: &str, tags: &Tags) -> CreateVolumeFluentBuilder {
@@ -302,7 +329,11 @@ fn sdk_specification(resource: types::ResourceType, tags: &Tags) -> types::TagSp
 }
 
 /// Deletes the tags of a volume that have these keys, and then adds others. A volume can have only 50 tags.
+///
+/// EC2 may not find a new volume at first (EC2 developer guide, "Eventual consistency"), so that error is temporary.
 pub async fn change_tags(aws: &Aws, volume: &VolumeId, deleted: &[&str], added: &Tags) -> Result<(), AwsError> {
+    let may_be_new =
+        |error: AwsError| AwsError { is_transient: error.is_transient || error.is("InvalidVolume.NotFound"), ..error };
     if !deleted.is_empty() {
         let tag = |key: &&str| types::Tag::builder().key(*key).build();
         aws.ec2()
@@ -313,7 +344,8 @@ pub async fn change_tags(aws: &Aws, volume: &VolumeId, deleted: &[&str], added: 
             .interceptor(aws.changes_until)
             .send()
             .await
-            .map_err(aws_error("ec2:DeleteTags"))?;
+            .map_err(aws_error("ec2:DeleteTags"))
+            .map_err(may_be_new)?;
     }
     if !added.is_empty() {
         aws.ec2()
@@ -324,7 +356,8 @@ pub async fn change_tags(aws: &Aws, volume: &VolumeId, deleted: &[&str], added: 
             .interceptor(aws.changes_until)
             .send()
             .await
-            .map_err(aws_error("ec2:CreateTags"))?;
+            .map_err(aws_error("ec2:CreateTags"))
+            .map_err(may_be_new)?;
     }
     Ok(())
 }
@@ -390,7 +423,8 @@ fn read_snapshot(snapshot: &types::Snapshot) -> Option<Snapshot> {
         id: snapshot.snapshot_id()?.into(),
         volume_id: snapshot.volume_id()?.into(),
         state: match snapshot.state()? {
-            types::SnapshotState::Pending => SnapshotState::Pending,
+            // A snapshot recovers for a short time when it comes back from the Recycle Bin.
+            types::SnapshotState::Pending | types::SnapshotState::Recovering => SnapshotState::Pending,
             types::SnapshotState::Completed if !is_archived => SnapshotState::Completed,
             types::SnapshotState::Error => SnapshotState::Error,
             _ => SnapshotState::Archived,

@@ -272,6 +272,12 @@ async fn find_loss(
     backup: &Backup,
     at: Option<Timestamp>,
 ) -> Result<Option<Doubtful>, BackupError> {
+    if let Err(unread) = catalog.backups.disagreeing_sources().map_err(Backup::clone) {
+        catalog.metadata(&unread).await?;
+    }
+    if let Ok(Some((of_kops, snapshot))) = catalog.backups.disagreeing_sources() {
+        return Ok(Some(Doubtful { earlier: Some(snapshot.clone()), is_rival: true, ..Doubtful::new(of_kops) }));
+    }
     let mut too_large = 0;
     let last_before_loss = loop {
         match catalog.backups.search_for_loss(backup) {

@@ -171,8 +171,7 @@ async fn read_spec(aws: &Aws, home: &S3Prefix) -> Result<Option<Spec>, Box<State
         return Ok(None);
     }
     let yaml = s3::read(aws, home, CLUSTER_SPEC, SPEC_BYTES_MAX).await.map_err(unread)?;
-    let spec = str::from_utf8(&yaml).ok().and_then(Spec::parse);
-    Ok(Some(spec.ok_or(StateStoreWarning::SpecUnread(None))?))
+    Ok(Some(Spec::parse(&yaml).map_err(StateStoreWarning::SpecInvalid)?))
 }
 
 /// Those of the needed files in a folder that nobody can read before S3 has restored them.

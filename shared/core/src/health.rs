@@ -69,6 +69,8 @@ pub struct Member {
     /// Whether it has a volume, but none with an etcd tag. A running etcd goes on, but a new node won't find it.
     pub is_untagged: bool,
     pub filling: Filling,
+    /// Those of its volumes that were created blank when the cluster had data, and aren't known to be filled.
+    pub blank_volumes: Vec<VolumeId>,
     /// Whether it was just added. It only counts for the quorum when etcd has filled its volume.
     is_joining: bool,
 }
@@ -288,6 +290,11 @@ impl<'a> Observation<'a> {
                     [only] => self.filling(&key, only, &all),
                     _ => Filling::Done,
                 },
+                blank_volumes: own
+                    .iter()
+                    .filter(|volume| !matches!(self.evidence(&key, volume, &all), Evidence::HasData))
+                    .map(|volume| volume.id.clone())
+                    .collect(),
                 is_joining: matches!(own[..], [only] if self.is_joining(&key, only, &all)),
                 key,
             }

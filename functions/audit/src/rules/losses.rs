@@ -5,7 +5,7 @@ use etcd_backup_core::backup::Doubtful;
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::OFF;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::format::{NO_KOPS, count, utc};
+use etcd_backup_core::format::{NO_KOPS, count, list, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Event};
@@ -112,8 +112,15 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
     }
     let message = format!("{}: {}", cluster.name, health.state().text());
     let activities = context.shell.scaling_activities();
-    let next_step =
-        advice!("Its volumes are still there. See why its control-plane nodes don't come back:").command(activities);
+    let members = health.members(&MAIN.into());
+    let next_step = if members.iter().all(Member::has_data) {
+        advice!("Its volumes are still there. See why its control-plane nodes don't come back:")
+    } else {
+        let detached = members.iter().filter(|member| member.fault == Some(VolumeFault::Detached));
+        let keys = list(detached.map(|member| &member.key));
+        advice!("The volumes of {keys} are still there. See why their control-plane nodes don't come back:")
+    }
+    .command(activities);
     Some(Finding::critical(Kind::EtcdWarning, message, next_step))
 }
 
@@ -158,7 +165,11 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     let failed = health.all_members().filter(|member| member.fault == Some(VolumeFault::Failed));
     let commands =
         failed.filter_map(|member| Some(remove_from_cluster(context, cluster.volume_of(member)?))).collect_vec();
-    let advice = if commands.is_empty() {
+    let advice = if commands.is_empty() && health.only_lacks_nodes() {
+        "The other members have the data, but etcd has no quorum until control-plane nodes attach their volumes. First \
+         bring those nodes back, and then replace the member."
+            .into()
+    } else if commands.is_empty() {
         "The other members have all the data, so don't restore while kubectl works. Replace the member before another \
          one fails."
             .into()

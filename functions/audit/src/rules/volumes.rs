@@ -1,10 +1,9 @@
 //! The rules about the volumes that exist.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::tags::{ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, is_findable, owner};
-use etcd_backup_core::cluster::{Volume, VolumeState, WrongTags, create_tags, delete_tags, keep_volume};
+use etcd_backup_core::cluster::tags::{ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, owner};
+use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
-use etcd_backup_core::format::utc;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::Itertools;
@@ -21,7 +20,7 @@ pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {
     delete_tags(context.shell, [&volume.id], &keys)
 }
 
-/// Whether a volume is detached, and its member has another one. [`volume_duplicated`] reports it.
+/// Whether a volume is detached, and its member has another one. `volume_duplicated` reports it.
 ///
 /// Nobody may be told to correct its tags, because a node or kops could then take it for the volume in use.
 /// Tests: `with_a_stack`, `test_the_printed_command_for_a_duplicate`.
@@ -114,45 +113,6 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
             .with_cause(Cause::Attachment)
             .obstacle_if(true),
     )
-}
-
-pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (key, volumes) in &cluster.etcd.volumes {
-        if volumes.len() == 1 {
-            continue;
-        }
-        let mut described = volumes.iter().map(|volume| {
-            let id = &volume.id;
-            let created = utc(volume.created);
-            match &volume.attachment {
-                Some(to) => format!("{id} (attached to {}, created {created})", to.instance),
-                None => format!("{id} (not attached, created {created})"),
-            }
-        });
-        // No control-plane node has or finds a stray volume.
-        let has_stray = volumes
-            .iter()
-            .any(|volume| volume.attachment.is_none() && !is_findable(&cluster.name, &key.etcd_cluster, &volume.tags));
-        let message = format!(
-            "{key} of {} has several volumes: {}. Its control-plane node may attach any of them{}.",
-            cluster.name,
-            described.join(", "),
-            if has_stray { " as soon as somebody adds a missing tag" } else { "" }
-        );
-        let mut next_step = advice!("Keep the one with the right data, which is usually the attached one.");
-        for kept in volumes.iter().filter(|one| one.state != VolumeState::Error) {
-            let others = volumes.iter().filter(|volume| volume.id != kept.id);
-            let command = others.map(|volume| remove_from_cluster(context, volume)).reduce(ShellCommand::and);
-            // A joined finding only has the message of its first member.
-            let attached = if kept.attachment.is_some() { "attached" } else { "not attached" };
-            let choice = format!("To keep {} ({key}, {attached}, created {}):", kept.id, utc(kept.created));
-            next_step = next_step.then(choice).commands(command);
-        }
-        let finding = Finding::critical(Kind::VolumeDuplicated, message, open_question(cluster).unwrap_or(next_step));
-        findings.push(finding.of_member(key).with_cause(Cause::Duplicate).obstacle_if(!has_stray));
-    }
-    findings
 }
 
 pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {

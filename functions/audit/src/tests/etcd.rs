@@ -221,7 +221,7 @@ fn with_kops(backups: &[(&str, Option<&Verification>)], main: &str, change: Dama
         }
     }
     let store = add_backup_store(&mut account, files);
-    store.spec = Spec::parse(&format!("spec: {{etcdClusters: [{{name: main, {main}}}]}}"));
+    store.spec = Spec::parse(format!("spec: {{etcdClusters: [{{name: main, {main}}}]}}").as_bytes()).ok();
     assert!(store.spec.is_some());
     audit(&account, NOW)
 }

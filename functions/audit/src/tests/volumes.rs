@@ -213,12 +213,10 @@ fn advice_on_wrong_tags() {
     "#);
     assert_snapshot!(text("a,b,c", add_copy), @r#"
     CRITICAL  k8s  volume_duplicated
-    main/a of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-copy (not attached, created 2026-11-22 07:00 UTC). Its control-plane node may attach any of them.
-    Keep the one with the right data, which is usually the attached one.
-    To keep vol-main-a (main/a, attached, created 1970-01-01 00:00 UTC):
+    main/a of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC, data of 2026-11-22 06:30 UTC), vol-copy (not attached, created 2026-11-22 07:00 UTC, probably still blank). Its control-plane node may attach any of them.
+    Don't keep vol-copy (main/a, created 2026-11-22 07:00 UTC, probably still blank).
+    To keep vol-main-a (main/a, attached, created 1970-01-01 00:00 UTC, data of 2026-11-22 06:30 UTC):
     aws ec2 delete-tags --region eu-west-2 --resources vol-copy --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
-    To keep vol-copy (main/a, not attached, created 2026-11-22 07:00 UTC):
-    aws ec2 delete-tags --region eu-west-2 --resources vol-main-a --tags '[{"Key":"Name"},{"Key":"k8s.io/etcd/main"},{"Key":"k8s.io/role/master"}]'
     More: etcd-backup explain volume_duplicated
     "#);
     assert_snapshot!(text("a,b,c", |account| {
@@ -245,7 +243,7 @@ fn advice_on_a_volume_that_names_two_members() {
     More: etcd-backup explain volume_tag_wrong
 
     CRITICAL  k8s  volume_duplicated
-    main/b of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-main-b (attached to i-b, created 1970-01-01 00:00 UTC). Its control-plane node may attach any of them.
+    main/b of k8s has several volumes: vol-main-a (attached to i-a, created 1970-01-01 00:00 UTC), vol-main-b (attached to i-b, created 1970-01-01 00:00 UTC, data of 2026-11-22 06:30 UTC). Its control-plane node may attach any of them.
     The Name of vol-main-a says main/b, but its etcd tag says main/a. Before anybody runs kops or replaces a node, find out whose data it has, correct the wrong tag, and audit again.
     More: etcd-backup explain volume_tag_wrong
 

@@ -201,7 +201,7 @@ async fn snapshot_with_allowed_tags(
     let mut needed = all.clone();
     needed.retain(|key, _| !tags::is_optional(key, context.settings));
     match ec2::create_snapshot(context.aws, volume, &all).await {
-        Err(error) if needed != all && (error.is_denied() || error.is("TagPolicyViolation")) => {
+        Err(error) if needed != all && ec2::is_forbidden(&error) => {
             ec2::create_snapshot(context.aws, volume, &needed).await
         }
         answer => answer,

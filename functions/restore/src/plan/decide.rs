@@ -1,25 +1,25 @@
 //! Decides what a restore will do, from plain data.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source};
-use etcd_backup_core::cluster::tags::REPLACED_BY;
-use etcd_backup_core::cluster::{Snapshot, Volume, has_etcd_tag};
-use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Restore, Warning, fits};
-use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::cluster::tags::{REPLACED_BY, owner};
+use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState, has_etcd_tag};
+use etcd_backup_core::health::Health;
+use etcd_backup_core::ids::{MemberKey, RestoreId};
+use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Warning, fits};
+use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::{BackupStore, CREATED, SPEC, Spec, StateStoreError, minor_version, version};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use super::situation::{DataSource, Situation};
-use super::{copy, hold, members, volumes};
+use super::{copy, hold, members, repeat, volumes};
 use crate::obstacles::check_duplicates;
 
 /// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
 const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
-/// For this time after a restore, a new plan mentions it. The command's error `AlreadyRestored` names this time.
-const RESTORE_MENTIONED_FOR: SignedDuration = SignedDuration::from_hours(24);
 
 /// Makes the plan for a situation.
 ///
@@ -65,12 +65,16 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     warnings.extend(inventory.state_store.check(is_restored, now)?.into_iter().map(Warning::StateStore));
     let health = situation.health(now);
     let state = health.state().clone();
-    let plan = Plan {
+    if !matches!(state, ClusterState::InUse { .. }) {
+        warnings.extend(untagged_volumes(situation, &keys).iter().map(|volume| Warning::Untagged(volume.id.clone())));
+    }
+    let mut plan = Plan {
         id: RestoreId::random(),
         event: situation.event.clone(),
         began_at,
         made_at: now,
-        hold: hold::first(situation, &state, &backup, began_at),
+        hold: None,
+        has_old_data: has_old_data(situation, &health),
         state,
         bad_backups: health.bad_backups(),
         is_other_cluster: is_other_cluster(situation, data.as_ref()),
@@ -82,6 +86,8 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         warnings,
         unchecked: inventory.state_store.unchecked(),
     };
+    plan.warnings.extend(repeat::warning(&plan, situation));
+    plan.hold = hold::first(&plan, situation);
     // A plan must fit into a record, and its lists of members, tags and control-plane nodes can't be truncated.
     if !fits(&plan) {
         return Err(Problem::PlanTooLarge);
@@ -90,22 +96,32 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     Ok(plan)
 }
 
-/// A warning for a person who repeats the command, because the restore has finished unseen. `latest` is from the record.
+/// The volumes that members of `main` have had last, if they exist, but no tag names them any more.
 ///
-/// The volumes decide, because the stack and `--local` don't know each other's records.
-pub fn already_restored(plan: &Plan, situation: &Situation, latest: Option<&Restore>) -> Option<Warning> {
-    let restored_at = situation.cluster().restored_at()?;
-    let is_recent = plan.made_at < restored_at + RESTORE_MENTIONED_FOR;
-    let is_in_use = matches!(plan.state, ClusterState::InUse { .. });
-    let names_unfinished = plan.warnings.iter().any(|warning| warning.unfinished_restore().is_some());
-    let is_rollback = plan.event.named_restore().is_some();
-    // A restore takes the snapshots for its rollback after it has created its volumes. Older ones are of another restore.
-    let rolls_it_back = is_rollback && plan.backup.at >= restored_at;
-    if !is_recent || !is_in_use || names_unfinished || rolls_it_back {
-        return None;
-    }
-    let creator = latest.filter(|restore| restore.is_in_use(&plan.state));
-    Some(Warning::AlreadyRestored(restored_at, creator.map(Restore::id).cloned()))
+/// The newest snapshot may be of a blank volume that kops has created since, so the newest undamaged one counts too.
+fn untagged_volumes<'a>(situation: &'a Situation, keys: &BTreeSet<MemberKey>) -> Vec<&'a Volume> {
+    let snapshots = situation.cluster().snapshots;
+    let of_members = keys.iter().filter(|key| key.is_main()).filter_map(|key| snapshots.get(key));
+    let is_sound = |snapshot: &&&Snapshot| !situation.backups.is_damaged(&Backup::of_snapshot(snapshot));
+    let last = of_members.flat_map(|all| chain!(all.first(), all.iter().find(is_sound))).collect_vec();
+    let is_untagged = |volume: &&Volume| {
+        last.iter().any(|snapshot| snapshot.volume_id == volume.id)
+            && owner(&volume.tags).is_none_or(|(cluster, _)| cluster != situation.event.cluster)
+            && !volume.tags.contains_key(REPLACED_BY)
+            && volume.state != VolumeState::Error
+    };
+    situation.snapshotted_volumes.iter().filter(is_untagged).collect()
+}
+
+/// Whether a volume of `main` may have newer data than any backup.
+fn has_old_data(situation: &Situation, health: &Health) -> bool {
+    let is_blank = |volume: &Volume| {
+        let mut blank = health.all_members().filter(|member| member.fault == Some(VolumeFault::Blank));
+        blank.any(|member| member.volume.as_ref() == Some(&volume.id))
+    };
+    let may_be_filled = matches!(health.state(), ClusterState::Unknown(_));
+    let mut of_main = situation.volumes().into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
+    of_main.any(|volume| !volume.is_staged() && (may_be_filled || !is_blank(volume)))
 }
 
 /// Whether the data is known to be of another Kubernetes cluster than the newest good backup, or than those before it.

@@ -1,40 +1,87 @@
 //! Decides whether a plan may be applied although nobody has read it.
 
-use etcd_backup_core::backup::{Backup, STALE_AFTER, Verification};
+use etcd_backup_core::backup::{Backup, BackupWarning, STALE_AFTER, Source, Verification};
 use etcd_backup_core::cluster::SnapshotState::Pending;
-use etcd_backup_core::restore::Hold;
+use etcd_backup_core::restore::{Hold, Plan, Warning};
 use etcd_backup_core::state::ClusterState;
-use jiff::Timestamp;
+use etcd_backup_core::state_store::StateStoreWarning;
+use jiff::{SignedDuration, Timestamp};
 
 use super::situation::Situation;
 
+/// A damaged backup never gets better, so a restore only waits for a person if it loses more than hourly snapshots do.
+const DAMAGE_ALLOWED: SignedDuration = SignedDuration::from_hours(1);
+
 /// The first reason to hold a plan. Those that only stop the event come last.
-pub fn first(situation: &Situation, state: &ClusterState, backup: &Backup, began_at: Timestamp) -> Option<Hold> {
-    if situation.backups.is_accepted_unreadable() {
-        return Some(Hold::AcceptedUnreadable);
+pub fn first(plan: &Plan, situation: &Situation) -> Option<Hold> {
+    let mut of_warnings = plan.warnings.iter().filter_map(|warning| of_warning(plan, warning));
+    of_warnings
+        .next()
+        .or_else(|| newer_backups(plan, situation))
+        .or_else(|| pending_snapshot(plan, situation))
+        .or_else(|| not_lost(plan, situation))
+}
+
+fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
+    match warning {
+        Warning::AcceptedUnreadable => Some(Hold::AcceptedUnreadable),
+        Warning::AlreadyRestored(..) => Some(Hold::AlreadyRestored),
+        Warning::SameBackup(_) => Some(Hold::SameBackup),
+        Warning::Discarded(_) => Some(Hold::Discarded),
+        Warning::Untagged(id) => Some(Hold::Untagged(id.clone())),
+        // Whoever names a backup has chosen its data.
+        Warning::Backup(BackupWarning::Doubtful(_)) if plan.event.backup.is_none() => Some(Hold::Doubtful),
+        _ => None,
     }
-    if *state != ClusterState::Lost {
-        let mut of_main = situation.volumes().into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
-        let with_data = of_main.find(|volume| !volume.is_staged());
-        return Some(with_data.map_or(Hold::OtherVolume, |volume| Hold::Volume(volume.id.clone())));
-    }
-    if situation.event.wants_newest() && !situation.event.copy && may_miss_newer_backup(situation, backup) {
+}
+
+/// Backups that should have newer data than the chosen one, and can't be read or are damaged.
+fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
+    let (event, backups, store) = (&plan.event, &situation.backups, &situation.inventory.state_store);
+    let metadata = plan.metadata().filter(|_| event.backup.is_none() && event.file.is_none())?;
+    let state_at = metadata.state_at(plan.backup.at);
+    let after = |margin: SignedDuration| {
+        let is_asked_for = |one: &&Backup| event.at.is_none_or(|at| one.at <= at);
+        let newer = backups.all.iter().filter(is_asked_for).filter(move |one| one.at > state_at + margin);
+        newer.filter(|one| !is_of_later_blank(one, state_at, situation))
+    };
+    // A failed download is a failure too, but then the cluster's files were found.
+    let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
+    // Only the spec says where kops keeps its backups.
+    let lacks_spec = |warning: &_| matches!(warning, StateStoreWarning::SpecUnread(Some(error)) if error.is_transient);
+    // The margin keeps one member's unreadable snapshot of the same run from holding up a restore.
+    let is_unreadable = |one: &Backup| matches!(backups.known.get(&one.id), Some(Verification::Unreadable(_)));
+    if is_unlisted || store.warnings.iter().any(lacks_spec) || after(STALE_AFTER).any(is_unreadable) {
         return Some(Hold::UnreadBackups);
     }
-    let mut of_main =
-        situation.cluster().snapshots.into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
-    let unread = of_main.find(|snapshot| {
-        snapshot.started >= backup.at && (snapshot.state == Pending || snapshot.started >= began_at)
+    let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one))?;
+    Some(Hold::Damaged(state_at, damaged.at))
+}
+
+/// Whether a snapshot is of a volume that kops has created blank since that time. It never had the data.
+fn is_of_later_blank(backup: &Backup, since: Timestamp, situation: &Situation) -> bool {
+    let Source::Volume(id) = &backup.source else { return false };
+    situation.inventory.volume(id).is_some_and(|volume| !volume.is_from_snapshot && volume.created >= since)
+}
+
+/// A cluster that is in use always has newer data than the backup, so its pending snapshots are no news.
+fn pending_snapshot(plan: &Plan, situation: &Situation) -> Option<Hold> {
+    let counts = match plan.state {
+        ClusterState::Lost => true,
+        ClusterState::InUse { .. } => false,
+        _ => plan.event.wants_newest(),
+    };
+    let of_main = situation.cluster().snapshots.into_iter().filter(|(key, _)| counts && key.is_main());
+    let unread = of_main.flat_map(|(_, all)| all).find(|snapshot| {
+        snapshot.started >= plan.backup.at
+            && (snapshot.state == Pending || snapshot.started >= plan.began_at)
+            && !is_of_later_blank(&Backup::of_snapshot(snapshot), plan.backup.at, situation)
     })?;
     Some(Hold::PendingSnapshot(unread.id.clone()))
 }
 
-/// Whether the state store couldn't be listed, or a backup that is clearly newer than the chosen one couldn't be read.
-fn may_miss_newer_backup(situation: &Situation, chosen: &Backup) -> bool {
-    let (store, backups) = (&situation.inventory.state_store, &situation.backups);
-    // A failed download is a failure too, but then the cluster's files were found.
-    let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
-    // Otherwise one member's unreadable snapshot of the same run would hold up a restore.
-    let mut newer = backups.all.iter().filter(|other| other.at > chosen.at + STALE_AFTER);
-    is_unlisted || newer.any(|other| matches!(backups.known.get(&other.id), Some(Verification::Unreadable(_))))
+fn not_lost(plan: &Plan, situation: &Situation) -> Option<Hold> {
+    let mut of_main = situation.volumes().into_iter().filter(|(key, _)| key.is_main()).flat_map(|(_, all)| all);
+    let with_data = of_main.find(|volume| !volume.is_staged()).map(|volume| Hold::Volume(volume.id.clone()));
+    (plan.state != ClusterState::Lost).then(|| with_data.unwrap_or(Hold::OtherVolume))
 }

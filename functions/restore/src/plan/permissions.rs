@@ -7,22 +7,27 @@ use etcd_backup_aws::{Aws, ec2, kms};
 use etcd_backup_core::cluster::tags::{NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER, UNUSED, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::BackupId;
-use etcd_backup_core::restore::{Plan, Problem, Restore, Warning};
+use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::restore::{NewVolume, Plan, Problem, Replacement, Restore, Warning};
+use etcd_backup_core::settings::Settings;
 use futures::future::try_join_all;
 
 use super::situation::Situation;
 use crate::tags;
 
 /// Checks that EC2 would create the new volumes with their tags, and that the tags by which control-plane nodes find
-/// volumes may be moved.
-pub async fn check_volumes(aws: &Aws, plan: &Plan, situation: &Situation<'_>) -> Result<(), Problem> {
-    let restore = Restore::new(plan.clone(), plan.made_at);
+/// volumes may be moved. The plan gets a warning about the tags that it drops, or must keep.
+pub async fn check_volumes(aws: &Aws, plan: &mut Plan, situation: &Situation<'_>) -> Result<(), Problem> {
     let settings = situation.settings;
+    let mut restore = Restore::new(plan.clone(), plan.made_at);
+    let (mut dropped, mut demanded) = (BTreeSet::new(), BTreeSet::new());
     for (key, new) in plan.new_volumes() {
-        let tags = tags::at_creation(&new.tags, key, &restore, settings);
-        ec2::may_create_volume(aws, new, &plan.members[key].zone, &tags).await.map_err(Problem::CreationRefused)?;
+        let is_demanded = keep_demanded_tags(aws, &mut restore, key, settings).await?;
+        if is_demanded { &mut demanded } else { &mut dropped }.extend(new.dropped_tags.keys().cloned());
     }
+    *plan = restore.plan;
+    plan.warnings.extend((!dropped.is_empty()).then(|| Warning::TagsDropped(dropped.into_iter().collect())));
+    plan.warnings.extend((!demanded.is_empty()).then(|| Warning::TagsDemanded(demanded.into_iter().collect())));
     // A drill never gets as far as these tags. The new volumes don't exist yet, so the old ones stand in for them.
     let pairs = plan.members.values().flat_map(|member| member.old.iter().map(|old| (old, member.new.as_ref())));
     let dry_runs = pairs.map(async |(id, new)| {
@@ -37,6 +42,44 @@ pub async fn check_volumes(aws: &Aws, plan: &Plan, situation: &Situation<'_>) ->
     });
     try_join_all(Vec::from_iter(dry_runs)).await?;
     Ok(())
+}
+
+/// Gives the dropped tags to a member's new volume, or to the snapshot for its rollback, if EC2 refuses it without them.
+///
+/// Returns whether it has done so.
+async fn keep_demanded_tags(
+    aws: &Aws,
+    restore: &mut Restore,
+    key: &MemberKey,
+    settings: &Settings,
+) -> Result<bool, Problem> {
+    let planned = restore.plan.members[key].clone();
+    let Some(new) = &planned.new else { return Ok(false) };
+    let may_help =
+        |answer: &Result<(), AwsError>| !new.dropped_tags.is_empty() && answer.as_ref().is_err_and(ec2::is_forbidden);
+    let create = async |new: &NewVolume| {
+        ec2::may_create_volume(aws, new, &planned.zone, &tags::at_creation(&new.tags, key, restore, settings)).await
+    };
+    let mut with_all = new.clone();
+    let created = create(new).await;
+    if may_help(&created) {
+        with_all.tags.append(&mut with_all.dropped_tags);
+        create(&with_all).await.map_err(Problem::CreationRefused)?;
+    } else {
+        created.map_err(Problem::CreationRefused)?;
+        let Some(old) = planned.old.first().filter(|_| key.is_main() && !new.dropped_tags.is_empty()) else {
+            return Ok(false);
+        };
+        let mut tags = tags::of_rollback(key, restore, settings);
+        let is_refused = may_help(&ec2::may_create_snapshot(aws, old, &tags).await);
+        tags.extend(new.dropped_tags.clone());
+        if !is_refused || ec2::may_create_snapshot(aws, old, &tags).await.is_err() {
+            return Ok(false);
+        }
+        with_all.rollback_needs_dropped_tags = true;
+    }
+    restore.plan.members.insert(key.clone(), Replacement { new: Some(with_all), ..planned });
+    Ok(true)
 }
 
 /// A warning if the new volumes get a KMS key that can't be used. A backup of kops can be read without that key.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::Policy;
 use etcd_backup_core::backup::{Backup, Backups};
-use etcd_backup_core::cluster::{Cluster, Volume, by_member};
+use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
 use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{DataToWrite, Event, Warning};
+use etcd_backup_core::restore::{DataToWrite, Event, Record, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{MemberSpec, Spec};
 use jiff::Timestamp;
@@ -21,6 +21,11 @@ pub struct Situation<'a> {
     pub event: &'a Event,
     pub settings: &'a Settings,
     pub inventory: Inventory,
+    /// The volumes that the snapshots of `main` are of, if they still exist, whatever their tags are.
+    pub snapshotted_volumes: Vec<Volume>,
+    /// The snapshots that restores have written. They are only listed for a plan that may be applied.
+    pub written: Vec<Snapshot>,
+    pub restores: Record<Restore>,
     /// All backups, and what was found in them.
     pub backups: Backups,
     pub source: DataSource,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::dlm::duplicate_keys;
-use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
+use etcd_backup_core::cluster::tags::{OFF, Tags, is_needed_by_kops};
 use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, has_etcd_tag};
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::restore::{NewVolume, Replacement, Warning};
@@ -33,12 +33,29 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
         kind.size_gib = kind.size_gib.max(copied.size_gib);
     }
     let cluster = &situation.event.cluster;
+    let tags = without_tags_of_dlm(situation, tags::of_member(tags, cluster, key, members, situation.settings));
+    let (tags, dropped_tags) = split_inherited(situation, key, tags);
     NewVolume {
         kind,
         encryption: encryption(situation, key, old, snapshot),
-        tags: without_tags_of_dlm(situation, tags::of_member(tags, cluster, key, members, situation.settings)),
+        tags,
+        dropped_tags,
+        rollback_needs_dropped_tags: false,
         copy_of: copy_of.map(|copied| copied.id.clone()),
     }
+}
+
+/// The tags that a member's new volume inherits, and the others.
+///
+/// A clean-up tool marks a volume some days before it deletes it. With that mark, it would delete the new volume at once.
+fn split_inherited(situation: &Situation, key: &MemberKey, tags: Tags) -> (Tags, Tags) {
+    let oldest = situation.cluster().snapshots.get(key).and_then(|all| all.last().copied());
+    tags.into_iter().partition(|(key, value)| {
+        !tags::is_optional(key, situation.settings)
+            || key == OFF
+            || situation.spec().is_some_and(|spec| spec.cloud_labels.contains_key(key))
+            || oldest.is_some_and(|oldest| oldest.tags.get(key) == Some(value))
+    })
 }
 
 /// The volume that kops would create. Source: kops, `pkg/model/master_volumes.go`.

@@ -34,7 +34,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         // These come before the backup below. If a namespace was deleted, the next plan would otherwise lack it.
         steps.extend(other_remedies(plan, state, shell));
     }
-    if matches!(plan.hold, Some(Hold::Volume(_))) && plan.event.wants_newest() {
+    if plan.has_old_data && plan.event.wants_newest() {
         steps.push(
             advice!(
                 "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you \

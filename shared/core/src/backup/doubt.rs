@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 
 use super::accepted::Accepted;
 use super::selection::{Backups, TAKEN_TOGETHER};
-use super::{Backup, BackupMetadata};
+use super::{Backup, BackupMetadata, Source};
 use crate::cluster::Cluster;
 use crate::ids::MAIN;
 use crate::state_store::StateStore;
@@ -155,6 +155,36 @@ impl Backups {
             chosen.at <= other.at + COMPARED_WITHIN && self.is_comparable(own, other) && own.is_other_cluster(data)
         };
         Some(self.candidates().ok()?.into_iter().find(is_rival)?.0)
+    }
+
+    /// kops's newest backup and the newest snapshot, if the state store seems to be that of another cluster.
+    ///
+    /// Then no snapshot has the cluster of kops's backups, although one etcd has made those before and after a snapshot.
+    /// Test: `test_the_state_store_of_another_cluster_with_the_same_name`.
+    ///
+    /// # Errors
+    ///
+    /// The snapshot that must be read to know it.
+    pub fn disagreeing_sources(&self) -> Result<Option<(&Backup, &Backup)>, &Backup> {
+        let good = self.good().filter(|(backup, _)| Some(backup.at) > self.deleted_at());
+        let (of_kops, snapshots): (Vec<_>, Vec<_>) = good.partition(|(backup, _)| backup.source == Source::StateStore);
+        let (Some(&(newest, own)), Some(&(snapshot, _))) = (of_kops.first(), snapshots.first()) else {
+            return Ok(None);
+        };
+        let is_other = |data: &BackupMetadata| data.is_other_cluster(own) || own.is_other_cluster(data);
+        if !snapshots.iter().all(|(_, data)| is_other(data)) {
+            return Ok(None);
+        }
+        let first = of_kops.iter().rfind(|(_, data)| data.is_same_etcd(own) && !is_other(data));
+        let span = first.map_or(newest.at, |(first, _)| first.at)..newest.at;
+        let is_meanwhile = |one: &&Backup| {
+            one.source != Source::StateStore && span.contains(&one.at) && !self.is_restored_between(one, newest)
+        };
+        match self.all.iter().find(|one| is_meanwhile(one) && !one.is_pending) {
+            _ if snapshots.iter().any(|(one, _)| is_meanwhile(one)) => Ok(Some((newest, snapshot))),
+            Some(unread) if self.is_unread(unread) => Err(unread),
+            _ => Ok(None),
+        }
     }
 
     /// The newest backup of a member or of kops, if it is doubtful although others still have the accepted cluster.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::accepted::Accepted;
-use super::{Backup, BackupMetadata, Source, Unusable, Verification};
+use super::{Backup, BackupMetadata, RENEWED_WITHIN, Source, Unusable, Verification};
 use crate::ids::BackupId;
 
 /// A faulty copy loses against a sound one that is at most this much older. Without a limit, one broken object
@@ -148,14 +148,21 @@ impl Backups {
             && later.member == older.member
             && source_began_at > older.at
             && later.at > older.at + TAKEN_TOGETHER;
-        is_next_of_source || is_on_next_volume || self.is_restored_between(older, later)
+        // Volumes that somebody has created from old snapshots discard nothing until etcd has run on them.
+        let created_at = self.volumes_restored_at.filter(|at| *at <= later.at);
+        let has_run = metadata.data_at > created_at.unwrap_or_default().max(older.at) + RENEWED_WITHIN;
+        let is_on_new_volume = is_on_next_volume || self.is_restored_between(older, later);
+        is_next_of_source || is_on_new_volume && has_run || is_between(self.known_restores(later), older, later)
     }
 
     /// Whether a restore has discarded the data of one backup before the other one was taken.
     pub fn is_restored_between(&self, older: &Backup, later: &Backup) -> bool {
-        let own = self.metadata(later).and_then(BackupMetadata::restored_at);
-        let mut restores = self.restores.iter().copied().chain(self.volumes_restored_at).chain(own);
-        restores.any(|at| older.at < at && at <= later.at)
+        is_between(self.known_restores(later).chain(self.volumes_restored_at), older, later)
+    }
+
+    /// The times of the restores that this project has made. The revision in a backup shows one of them.
+    fn known_restores(&self, backup: &Backup) -> impl Iterator<Item = Timestamp> {
+        self.restores.iter().copied().chain(self.metadata(backup).and_then(BackupMetadata::restored_at))
     }
 
     /// The backups that aren't good, or are faulty, and may have newer data than `than`.
@@ -177,6 +184,10 @@ impl Backups {
         });
         Unusable(unusable.collect())
     }
+}
+
+fn is_between(mut restores: impl Iterator<Item = Timestamp>, older: &Backup, later: &Backup) -> bool {
+    restores.any(|at| older.at < at && at <= later.at)
 }
 
 /// After this many bad backups of its source, a backup isn't read. kops makes 96 a day, and each may take minutes.

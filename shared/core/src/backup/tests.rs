@@ -114,19 +114,26 @@ fn within_one_etcd_no_clock_is_asked() {
 /// Copies of old snapshots are the same etcd, with a lower revision.
 #[test]
 fn a_restore_discards_what_was_before_it() {
-    let mut copied = backups("a -A");
+    let has_run = |sources| {
+        let mut backups = backups(sources);
+        metadata(&mut backups, "0-0").data_at = NOW;
+        backups
+    };
+    let mut copied = has_run("a -A");
     assert_eq!(next(&copied), "take 1-1");
     copied.volumes_restored_at = Some(NOW - 1.hour());
     assert_eq!(next(&copied), "take 0-0");
+    // No node has attached the copies.
+    assert_eq!(next(&Backups { volumes_restored_at: copied.volumes_restored_at, ..backups("a -A") }), "take 1-1");
     copied.known.insert(copied.all[0].id.clone(), Verification::Damaged(String::new().into()));
     assert_eq!(next(&copied), "take 1-1");
 
     // The copies are lost, too. Only the tags of their snapshots show that the member had a new volume.
-    let mut lost = backups("a -A");
+    let mut lost = has_run("a -A");
     lost.all[1].member = lost.all[0].member.clone();
     assert_eq!(next(&lost), "take 0-0");
     // The first snapshot of the copy was taken right after the last one of the old volume.
-    let mut soon = backups("aa -A");
+    let mut soon = has_run("aa -A");
     soon.all.iter_mut().for_each(|one| one.member = Some("a".into()));
     assert_eq!(next(&soon), "take 0-0");
     // Only the restore itself has left a trace.

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::selector::{Request, Selector};
-use super::{Backup, Fault, Unusable};
+use super::{Backup, Fault, Source, Unusable};
 use crate::advice::{Advice, advice};
 use crate::format::{Truncated, list};
 use crate::ids::{BackupId, ClusterName};
@@ -103,7 +103,8 @@ pub struct Doubtful {
     pub backup: Backup,
     /// The backup with the newest data of the earlier cluster, if one is known.
     pub earlier: Option<Backup>,
-    /// Whether the members don't agree, and no cluster is accepted. Then nothing shows which one is wrong.
+    /// Whether the members don't agree while no cluster is accepted, or kops never agreed with them. Then nothing shows
+    /// which one is wrong.
     pub is_rival: bool,
     /// Whether a restore that the stack doesn't know has brought this data, so that somebody probably wants it.
     pub is_restored: bool,
@@ -171,12 +172,17 @@ impl Doubtful {
     /// Says what has probably happened, and how to restore the earlier cluster.
     fn text(&self, request: &Request) -> Advice {
         match &self.earlier {
-            Some(other) if self.is_rival => advice!(
-                "The backups {} and {} belong to different Kubernetes clusters. To use the second one:",
-                self.backup.id,
-                other.id
-            )
-            .command(request.with_backup(&other.id)),
+            Some(other) if self.is_rival => {
+                advice!("The backups {} and {} belong to different Kubernetes clusters.", self.backup.id, other.id)
+                    .and(
+                        [&self.backup, other]
+                            .iter()
+                            .any(|one| one.source == Source::StateStore)
+                            .then_some("Check that the state store isn't that of another cluster with this name."),
+                    )
+                    .and("To use the second one:")
+                    .command(request.with_backup(&other.id))
+            }
             _ if self.is_restored => self.what().and(self.offer_earlier(request)),
             _ => {
                 self.what().and("etcd may have lost its data and started again empty.").and(self.offer_earlier(request))

@@ -48,6 +48,8 @@ pub const UNUSED: &str = "etcd-backup/unused";
 ///
 /// It is also one of the [`tags_to_read`], and an old volume has it from losing its etcd tag until [`REPLACED_BY`].
 pub const WRITTEN_FOR: &str = "etcd-backup/cluster";
+/// On the snapshots that a restore writes, except in a drill: the SHA-256 of its backup's database.
+pub const DATA: &str = "etcd-backup/data";
 /// On a volume that a restore replaced: the id of the new volume, or of the restore if the member got none.
 pub const REPLACED_BY: &str = "etcd-backup/replaced-by";
 /// On volumes whose cluster isn't audited, with the value `off`. People add it.

@@ -188,7 +188,8 @@ fn only_evidence_shows_that_a_volume_is_filled() {
 
 #[test]
 fn the_spec_only_names_the_members_if_no_volume_does() {
-    let spec = Spec::parse("spec: {etcdClusters: [{name: main, etcdMembers: [{name: a}, {name: b}, {name: c}]}]}");
+    let spec =
+        Spec::parse(b"spec: {etcdClusters: [{name: main, etcdMembers: [{name: a}, {name: b}, {name: c}]}]}").ok();
     let store = StateStore { spec, ..StateStore::default() };
     let members = |volumes: &[Volume]| {
         let health = health_with(volumes, &Backups::default(), &store);
@@ -228,7 +229,7 @@ fn a_removed_member_does_not_count() {
     ] {
         let names = in_spec.chars().map(|name| json!({"name": name})).collect_vec();
         let file = json!({"spec": {"etcdClusters": [{"name": "main", "etcdMembers": names}]}});
-        let spec = (!in_spec.is_empty()).then(|| Spec::parse(&file.to_string()).unwrap());
+        let spec = (!in_spec.is_empty()).then(|| Spec::parse(file.to_string().as_bytes()).unwrap());
         let volumes = tags.split(' ').map(|tag| {
             let tags = [("KubernetesCluster", "k8s"), ("k8s.io/etcd/main", tag.trim_start_matches('-'))];
             let mut volume = attached(tag, tags.map(|(key, value)| (key.to_owned(), value.to_owned())).into());

@@ -2,8 +2,10 @@
 //!
 //! None of them stops a person who answers the question, or who names the plan by its id.
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::format::utc;
 use crate::ids::{SnapshotId, VolumeId};
 
 /// Why a plan must be read. The text follows "because".
@@ -24,6 +26,23 @@ pub enum Hold {
     UnreadBackups,
     #[error("the record of the data that the cluster should have can't be read")]
     AcceptedUnreadable,
+    #[error("the cluster runs on volumes that were restored in the last 24 hours")]
+    AlreadyRestored,
+    #[error("this backup was already restored, and the cluster is in use")]
+    SameBackup,
+    #[error("the last restore has discarded this data")]
+    Discarded,
+    #[error("the backup may be of another Kubernetes cluster")]
+    Doubtful,
+    /// The time of the chosen data, and that of the newest damaged backup.
+    #[error(
+        "the newer backups are damaged, so it would lose the changes from {} until at least {}",
+        utc(*.0),
+        utc(*.1)
+    )]
+    Damaged(Timestamp, Timestamp),
+    #[error("the volume {0} of main still exists, although it has lost its tags")]
+    Untagged(VolumeId),
 }
 
 impl Hold {

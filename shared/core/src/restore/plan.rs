@@ -47,6 +47,9 @@ pub struct Plan {
     /// The first reason why a person should read the plan. With `None`, a restore may begin without a question.
     #[serde(rename = "surviving_data")]
     pub hold: Option<Hold>,
+    /// Whether an old volume may have newer data than any backup.
+    #[serde(default)]
+    pub has_old_data: bool,
     /// What people should know before they agree.
     pub warnings: Vec<Warning>,
     /// What was not looked at.
@@ -84,6 +87,12 @@ pub struct NewVolume {
     pub encryption: Option<Encryption>,
     /// Its tags while the cluster uses it.
     pub tags: Tags,
+    /// The recent tags of the old volume that it doesn't get. One of them may be a mark for deletion.
+    #[serde(default)]
+    pub dropped_tags: Tags,
+    /// Whether EC2 refuses the snapshot for the rollback without those.
+    #[serde(default)]
+    pub rollback_needs_dropped_tags: bool,
     /// The snapshot that it is a copy of. `None` if its data is written.
     pub copy_of: Option<SnapshotId>,
 }

@@ -13,7 +13,7 @@ use crate::backup::{BackupWarning, NoReplay, Unusable};
 use crate::cluster::is_optional;
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
-use crate::format::{list, reported, sanitize, to_the_second, utc};
+use crate::format::{Truncated, list, reported, sanitize, to_the_second, utc};
 use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::StateStoreWarning;
@@ -56,7 +56,14 @@ pub enum Warning {
     },
     /// When the cluster's volumes were created, and by which restore, if that is the record's latest.
     AlreadyRestored(Timestamp, Option<RestoreId>),
+    /// When a restore of the same backup began.
+    SameBackup(Timestamp),
     AcceptedUnreadable,
+    /// A volume of `main` that only its snapshots show.
+    Untagged(VolumeId),
+    /// The keys of recent tags that are left out, or that are only kept because EC2 demands one.
+    TagsDropped(Truncated<String, 10>),
+    TagsDemanded(Truncated<String, 10>),
     // During a restore
     NoRollback(VolumeId, AwsError),
     NotAttached(MemberKey, String),
@@ -87,7 +94,7 @@ impl Warning {
             ) => stage == Stage::Done && !is_drill,
             Self::KeyUnusable(..) => stage == Stage::Done,
             Self::AcceptedUnreadable => stage == Stage::Done && !is_drill,
-            Self::AlreadyRestored(..) => true,
+            Self::AlreadyRestored(..) | Self::SameBackup(_) => true,
             _ => false,
         }
     }
@@ -95,6 +102,11 @@ impl Warning {
     /// The warning for people. `event` has the options of the plan.
     pub fn text(&self, event: &Event, shell: &Shell) -> Advice {
         let cluster = &event.cluster;
+        let take_snapshot = |volume: &VolumeId| {
+            let create = shell.aws("ec2 create-snapshot").option("--volume-id", volume);
+            create.option("--tag-specifications", cluster_tag_specification(cluster))
+        };
+        let tag_keys = |keys: &Truncated<String, 10>| keys.lines(|key| sanitize(key)).to_string().replace('\n', ", ");
         match self {
             Self::Backup(warning) => warning.text(&event.request(shell)),
             Self::StateStore(warning) => warning.text(shell),
@@ -214,6 +226,25 @@ impl Warning {
                 advice!("That was the restore {id}. To see its last steps:")
                     .command(shell.etcd_backup("status", cluster))
             })),
+            Self::SameBackup(at) => advice!(
+                "This backup was already restored, at {}. To restore it again discards all changes since then.",
+                utc(*at)
+            ),
+            Self::Untagged(volume) => advice!(
+                "The volume {volume} of main has lost its tags, but still exists, and may have newer data. To use that \
+                 data, take a snapshot, and restore that:"
+            )
+            .command(take_snapshot(volume)),
+            Self::TagsDropped(keys) => advice!(
+                "These tags are newer than the members' oldest snapshots, and may be a mark for deletion, so the new \
+                 volumes don't get them: {}. If you need one, add it after the restore.",
+                tag_keys(keys)
+            ),
+            Self::TagsDemanded(keys) => advice!(
+                "EC2 refuses new volumes or snapshots without recent tags of the old volumes, so they get all of these: \
+                 {}. If one is a mark for deletion, remove it from both right after the restore.",
+                tag_keys(keys)
+            ),
             Self::AcceptedUnreadable => advice!(
                 "Check the contents. The record of the data that {cluster} should have can't be read, so this backup \
                  may be of an etcd that was emptied. To see the other backups:"
@@ -223,12 +254,7 @@ impl Warning {
                 "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, \
                  and restore that:"
             )
-            .command(
-                shell
-                    .aws("ec2 create-snapshot")
-                    .option("--volume-id", volume)
-                    .option("--tag-specifications", cluster_tag_specification(cluster)),
-            ),
+            .command(take_snapshot(volume)),
             Self::NotAttached(key, zone) => advice!(
                 "No control-plane node has attached the volume of {key} in {zone}. If no node runs there, find out \
                  why its autoscaling group doesn't launch one:"

@@ -77,7 +77,9 @@ impl StateStoreError {
 pub enum StateStoreWarning {
     Unread(AwsError),
     PrivateKeysUnknown(AwsError),
+    /// Only stored records of format 1 lack the error.
     SpecUnread(Option<AwsError>),
+    SpecInvalid(String),
     BackupsElsewhere(EtcdClusterName, String),
     BackupStore(BackupStoreProblem),
     /// The state store is a copy. This has its own folder for the backups of `main`, and the URL in the spec.
@@ -107,6 +109,9 @@ impl StateStoreWarning {
                 "kops's file cluster-completed.spec is ignored, because {}",
                 error.as_ref().map_or("it isn't a valid spec.".to_owned(), AwsError::to_string)
             ),
+            Self::SpecInvalid(why) => {
+                advice!("kops's file cluster-completed.spec is ignored, because it isn't a valid spec: {why}")
+            }
             Self::BackupsElsewhere(name, url) => advice!(
                 "kops keeps the backups of {name} in {}, which the functions may not read. To use these backups, add \
                  --local to the command etcd-backup.",

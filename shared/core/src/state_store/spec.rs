@@ -4,6 +4,7 @@ use jiff::SignedDuration;
 use serde::Deserialize;
 
 use crate::cluster::tags::Tags;
+use crate::format::sanitize;
 use crate::ids::{EtcdClusterName, MemberKey, is_valid_name};
 
 /// The parts of kops's `cluster-completed.spec` that are about etcd. Source: kops, `pkg/apis/kops/v1alpha2/cluster.go`.
@@ -92,13 +93,21 @@ struct Variable {
 }
 
 impl Spec {
-    /// Reads the file. There is no error message, because it would quote the file, and other parts of it have secrets.
-    pub fn parse(yaml: &str) -> Option<Self> {
+    /// Reads the first document of the file, as kops does.
+    ///
+    /// # Errors
+    ///
+    /// The reason has no lines of the file, because other parts of it have secrets.
+    pub fn parse(mut yaml: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct File {
             spec: Spec,
         }
-        let File { spec } = serde_saphyr::from_str(yaml).ok()?;
+        let first = serde_saphyr::read(&mut yaml).next().ok_or("it is empty")?;
+        let File { spec } = first.map_err(|error| match error.without_snippet() {
+            serde_saphyr::Error::IOError { cause } => sanitize(&cause.to_string()),
+            error => sanitize(&error.to_string()),
+        })?;
         let is_valid = |etcd: &EtcdClusterSpec| {
             let mut members = etcd.etcd_members.iter();
             is_valid_name(etcd.name.as_str())
@@ -106,7 +115,11 @@ impl Spec {
                 && members.all(|member| is_valid_name(&member.name))
         };
         let all = &spec.etcd_clusters;
-        (spec.main().is_some() && all.len() <= 8 && all.iter().all(is_valid)).then_some(spec)
+        if all.len() > 8 || !all.iter().all(is_valid) {
+            return Err("it has too many etcd clusters or members, or one with an invalid name".to_owned());
+        }
+        spec.main().ok_or("it has no etcd cluster main")?;
+        Ok(spec)
     }
 
     /// The Region of its subnets. The zones `us-west-2a` and `us-west-2-lax-1a` are both in `us-west-2`.
@@ -188,7 +201,7 @@ spec:
 
     #[test]
     fn the_spec_describes_the_etcd_clusters() {
-        let spec = Spec::parse(SPEC).unwrap();
+        let spec = Spec::parse(SPEC.as_bytes()).unwrap();
         let main = spec.main().unwrap();
         assert_eq!(main.quota_bytes(), Some(8 << 30));
         assert_eq!(main.backup_store(), Some("s3://state/k8s/backups/etcd/main"));
@@ -204,7 +217,7 @@ spec:
             ("us-west-2-lax-1a", Some("us-west-2")),
             ("$(id)-1a", None),
         ] {
-            let spec = Spec::parse(&format!("{SPEC}  subnets: [{{zone: '{zone}'}}]")).unwrap();
+            let spec = Spec::parse(format!("{SPEC}  subnets: [{{zone: '{zone}'}}]").as_bytes()).unwrap();
             assert_eq!(spec.region().as_deref(), region);
         }
     }
@@ -212,7 +225,7 @@ spec:
     #[test]
     fn a_spec_that_kops_would_refuse_is_ignored() {
         for (right, wrong) in [("name: main", "name: other"), ("name: a", "name: 'a;id'"), ("spec:", "[")] {
-            assert!(Spec::parse(&SPEC.replace(right, wrong)).is_none(), "{wrong}");
+            assert!(Spec::parse(SPEC.replace(right, wrong).as_bytes()).is_err(), "{wrong}");
         }
     }
 }

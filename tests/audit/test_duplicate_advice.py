@@ -1,0 +1,84 @@
+"""The advice about volumes never favours one without evidence of its data."""
+
+import re
+
+import pytest
+
+from harness.images import sound_image
+from harness.invariants import run_commands
+from harness.restore_helpers import apply, plan, small_cluster
+
+
+def audit(aws):
+    return aws.invoke("audit", {"alert": False})["text"]
+
+
+def choices(text):
+    return re.findall(r"To keep (vol-\w+)", text)
+
+
+def replace_nodes(aws, cluster):
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(minutes=10)
+
+
+def put_blank_in_place(aws, cluster):
+    """The volumes lose their tags, kops creates blank ones, and new nodes attach those. The tags then come back."""
+    hidden = {id: aws.ec2.tags[id] for id in cluster.volumes.values()}
+    aws.ec2.tags.update({id: {} for id in hidden})
+    cluster.update_by_kops()
+    replace_nodes(aws, cluster)
+    return hidden, cluster.volumes
+
+
+@pytest.mark.parametrize("has_our_tag", [True, False])
+def test_a_volume_that_a_restore_has_replaced_is_no_choice(aws, has_our_tag):
+    cluster = small_cluster(aws)
+    old = cluster.volumes["main/a"]
+    tags = dict(aws.ec2.tags[old])
+    apply(aws, plan(aws, cluster))
+    new = cluster.volumes["main/a"]
+    aws.ec2.tags[old] = tags | (aws.ec2.tags[old] if has_our_tag else {})
+    of_new, aws.ec2.tags[new] = aws.ec2.tags[new], {}
+    replace_nodes(aws, cluster)
+    aws.ec2.tags[new] = of_new
+
+    text = audit(aws)
+    assert choices(text) == [new] and re.search(f"{old} .*replaced by a restore", text)
+    assert cluster.control_plane_nodes[0] in text.partition("To keep")[2]
+    run_commands(aws, text, "aws ec2 delete-tags")
+    assert cluster.volumes == {"main/a": new}
+
+
+def test_a_blank_volume_is_no_choice(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    real, _ = put_blank_in_place(aws, cluster)
+    aws.ec2.tags.update(real)
+    text = audit(aws)
+    assert {*choices(text)} == {*real} and "blank" in text and "usually the attached" not in text
+
+
+def test_a_restored_volume_is_not_advised_if_etcd_has_filled_a_blank_one_since(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    apply(aws, plan(aws, cluster))
+    cluster.back_up()
+    aws.advance(hours=1)
+    restored, filled = put_blank_in_place(aws, cluster)
+    for member, id in filled.items():
+        aws.ec2.volumes[id].image = str(sound_image(member.partition("/")[0], "a", "a"))
+    aws.advance(hours=1)
+    cluster.back_up()
+    aws.ec2.tags.update(restored)
+    text = aws.command("audit").stdout
+    assert {*filled.values()} <= {*choices(text)} and "Don't keep" not in text
+    assert re.search(f"To keep {filled['main/a']} .*data of {aws.now:%F %H}", text) and "the others are stale" in text
+
+
+def test_a_lost_member_beside_a_node_that_is_away(aws):
+    cluster = small_cluster(aws, control_plane_nodes=3)
+    cluster.lose_volumes("main/c")
+    cluster.stop_node("main/b")
+    aws.advance(minutes=30)
+    text = audit(aws)
+    assert "main/c has no volume" in text and "The volumes of main/b are still there" in text
+    assert "Its volumes are still there" not in text and "before another one fails" not in text
