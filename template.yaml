@@ -11,9 +11,9 @@ Metadata:
       - Label: {default: State store and alerts}
         Parameters: [StateStore, AlertEmail, AlertTopicArn, Replica]
       - Label: {default: Snapshots}
-        Parameters: [StartTime, IntervalHours, RetainCount, HourlyRetainCount, TargetTags, TagsToAdd, SnapshotLock]
+        Parameters: [StartTime, IntervalHours, RetainCount, HourlyRetainCount, TargetTags, TagsToAdd, SnapshotLock, DeleteRootSnapshots]
       - Label: {default: Checks}
-        Parameters: [AuditSchedule, DrillIntervalDays]
+        Parameters: [AuditSchedule, WeeklyReport, DrillIntervalDays]
       - Label: {default: Permissions}
         Parameters: [KmsKeyArns, RoleName, PermissionsBoundary]
       - Label: {default: Lambda}
@@ -96,6 +96,13 @@ Parameters:
       Each day, a good snapshot of each cluster is locked for up to 7 days, so that nobody can delete it. After a loss, the last
       good one is locked for 90 days, but not after kops delete cluster. One day without DLM's snapshots also locks one for 90
       days, even on a healthy cluster. With governance, an administrator can end a lock. With compliance, nobody can.
+  DeleteRootSnapshots:
+    Type: String
+    Default: 'true'
+    AllowedValues: ['true', 'false']
+    Description: >-
+      DLM also snapshots the root volumes of control-plane nodes, and never deletes those of a replaced node. With true, the
+      stack deletes them when their retention is over. It never deletes a backup of etcd.
   RoleName:
     Type: String
     Default: dlm-lifecycle-role
@@ -112,6 +119,11 @@ Parameters:
     Type: String
     Default: cron(0 8 * * ? *)
     Description: When to send all findings, in UTC. New findings are sent within 30 minutes anyway.
+  WeeklyReport:
+    Type: String
+    Default: 'true'
+    AllowedValues: ['true', 'false']
+    Description: Whether Monday's audit sends a report, also if all is well. If it stops coming, alerts don't arrive either.
   DrillIntervalDays:
     Type: String
     Default: '7'
@@ -150,6 +162,7 @@ Conditions:
   IsBoundaryArn: !Equals [!Select [0, !Split [':', !Ref PermissionsBoundary]], arn]
   HasKmsKeys: !Not [!Equals [!Join ['', !Ref KmsKeyArns], '']]
   HasStateStore: !Not [!Equals [!Ref StateStore, none]]
+  DeletesRootSnapshots: !Equals [!Ref DeleteRootSnapshots, 'true']
   LocksSnapshots: !Not [!Equals [!Ref SnapshotLock, none]]
 
 Globals:
@@ -180,6 +193,10 @@ Globals:
         ROLE_NAME: !Ref RoleName
         PERMISSIONS_BOUNDARY: !Ref PermissionsBoundary
         ALERT_TOPIC_ARN: !If [HasOwnTopic, !Ref Alerts, !Ref AlertTopicArn]
+        EXISTING_TOPIC_ARN: !Ref AlertTopicArn
+        ALERT_EMAIL: !Ref AlertEmail
+        WEEKLY_REPORT: !Ref WeeklyReport
+        DELETE_ROOT_SNAPSHOTS: !Ref DeleteRootSnapshots
         RESTORES_TABLE: !Ref Restores
         STATE_STORE: !Ref StateStore
         REPLICA: !Ref Replica
@@ -277,6 +294,23 @@ Resources:
                 - dlm:TagResource
                 - ec2:DescribeVolumes
               Resource: '*'
+            # Its own record, and its messages that SNS hasn't taken yet.
+            - Effect: Allow
+              Action: [dynamodb:GetItem, dynamodb:PutItem]
+              Resource: !GetAtt Restores.Arn
+              Condition: {'ForAllValues:StringEquals': {dynamodb:LeadingKeys: [/converge, /converge/outbox]}}
+            - !If
+              - HasAlertEmail
+              - Effect: Allow
+                Action: sns:Subscribe
+                Resource: !Ref Alerts
+                Condition: {StringEquals: {sns:Protocol: email, sns:Endpoint: !Ref AlertEmail}}
+              - !Ref AWS::NoValue
+            # It ends its own subscription of an earlier AlertEmail. IAM has no condition for the address here.
+            - !If
+              - HasOwnTopic
+              - {Effect: Allow, Action: [sns:ListSubscriptionsByTopic, sns:Unsubscribe], Resource: !Ref Alerts}
+              - !Ref AWS::NoValue
 
   AuditFunction:
     Type: AWS::Serverless::Function
@@ -385,7 +419,7 @@ Resources:
           - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-restore
-      Description: Restores a cluster's etcd. It only deletes what it has created and never used
+      Description: Checks and restores a cluster's etcd. It can delete no backup of etcd
       MemorySize: !Ref RestoreMemorySize
       # The disk holds a database twice while a restore writes it.
       EphemeralStorage: {Size: 10240}
@@ -488,6 +522,54 @@ Resources:
               Condition:
                 'Null': {aws:ResourceTag/etcd-backup/unused: 'false', aws:ResourceTag/KubernetesCluster: 'true'}
                 ArnLikeIfExists: {ec2:ParentVolume: !Sub 'arn:${AWS::Partition}:ec2:*:*:volume/vol-ffffffff'}
+            # DLM's snapshots of the root volumes of control-plane nodes, for each of the two role tags. kops gives the
+            # instance group and such a name to no etcd volume. A tool may copy them, so other disks' tags are excluded.
+            - !If
+              - DeletesRootSnapshots
+              - Effect: Allow
+                Action: ec2:DeleteSnapshot
+                Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
+                Condition:
+                  StringLike: {aws:ResourceTag/Name: '*.masters.*'}
+                  'Null':
+                    aws:ResourceTag/kops.k8s.io/instancegroup: 'false'
+                    aws:ResourceTag/k8s.io/role/master: 'false'
+                    aws:ResourceTag/aws:dlm:lifecycle-policy-id: 'false'
+                    aws:ResourceTag/k8s.io/etcd/main: 'true'
+                    aws:ResourceTag/k8s.io/etcd/events: 'true'
+                    aws:ResourceTag/k8s.io/etcd/cilium: 'true'
+                    aws:ResourceTag/k8s.io/etcd/leases: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pv/name: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pvc/name: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pvc/namespace: 'true'
+                    aws:ResourceTag/CSIVolumeName: 'true'
+                    aws:ResourceTag/ebs.csi.aws.com/cluster: 'true'
+              - !Ref AWS::NoValue
+            - !If
+              - DeletesRootSnapshots
+              - Effect: Allow
+                Action: ec2:DeleteSnapshot
+                Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
+                Condition:
+                  StringLike: {aws:ResourceTag/Name: '*.masters.*'}
+                  'Null':
+                    aws:ResourceTag/kops.k8s.io/instancegroup: 'false'
+                    aws:ResourceTag/k8s.io/role/control-plane: 'false'
+                    aws:ResourceTag/aws:dlm:lifecycle-policy-id: 'false'
+                    aws:ResourceTag/k8s.io/etcd/main: 'true'
+                    aws:ResourceTag/k8s.io/etcd/events: 'true'
+                    aws:ResourceTag/k8s.io/etcd/cilium: 'true'
+                    aws:ResourceTag/k8s.io/etcd/leases: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pv/name: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pvc/name: 'true'
+                    aws:ResourceTag/kubernetes.io/created-for/pvc/namespace: 'true'
+                    aws:ResourceTag/CSIVolumeName: 'true'
+                    aws:ResourceTag/ebs.csi.aws.com/cluster: 'true'
+              - !Ref AWS::NoValue
+            - Effect: Deny
+              Action: ec2:CreateTags
+              Resource: '*'
+              Condition: {'Null': {aws:RequestTag/kops.k8s.io/instancegroup: 'false'}}
             - Effect: Allow
               Action: ec2:CreateTags
               Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*

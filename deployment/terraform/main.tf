@@ -90,6 +90,16 @@ variable "audit_schedule" {
   default = null
 }
 
+variable "weekly_report" {
+  type    = bool
+  default = null
+}
+
+variable "delete_root_snapshots" {
+  type    = bool
+  default = null
+}
+
 variable "drill_interval_days" {
   type    = number
   default = null
@@ -130,6 +140,8 @@ locals {
     RoleName            = var.role_name
     PermissionsBoundary = var.permissions_boundary
     AuditSchedule       = var.audit_schedule
+    WeeklyReport        = var.weekly_report
+    DeleteRootSnapshots = var.delete_root_snapshots
     DrillIntervalDays   = var.drill_interval_days
     AlertEmail          = var.alert_email
     AlertTopicArn       = var.alert_topic_arn

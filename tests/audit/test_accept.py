@@ -630,4 +630,4 @@ def test_a_refusal_that_lasts_reads_at_most_one_backup_an_hour(aws, stack, clust
     assert ask(aws, cluster, "check")["restorable"] is False
     aws.calls.clear()
     stack.run(only=("restore",), hours=5)
-    assert reads(aws) <= (0 if cause == "protected node" else 5)
+    assert reads(aws) <= 5

@@ -363,6 +363,7 @@ def test_a_second_outage_is_told_although_the_state_store_cannot_be_read(aws, st
     cluster.write_spec(STORE)
     aws.fail("s3", "GetObject", count=10**6, code="AccessDenied", status=403)
     assert stack.run(minutes=30) == [f"WARNING: state store needs attention for {NAME}"]
+    assert stack.run(hours=1) == [f"WARNING: restore check needs attention for {NAME}"]  # from the hourly read
     for _ in range(2):
         stack.working.clear()
         assert stack.run(minutes=75) == [f"CRITICAL: backups stopped for {NAME}"]
@@ -612,7 +613,7 @@ def test_dlm_that_keeps_stopping_pages_once_with_its_cause(aws, stack, cluster, 
     event["detail"]["policy_id"] = policy.arn
     aws.dlm_error = cause = event["detail"]["cause"]
     for step in range(16):
-        stack.run(minutes=15, only=("converge", "audit"))
+        stack.run(minutes=15)
         if has_event and policy.state == "ERROR":
             aws.invoke("converge", event)
         assert step < 7 or pages(aws) == 1

@@ -309,7 +309,7 @@ def test_planned_changes_cause_no_findings(aws):
     assert audit["orphaned_snapshots"]["count"] > 0
 
 
-@pytest.mark.parametrize(("newer", "severity"), [("forbidden", "critical"), ("blank", "warning")])
+@pytest.mark.parametrize(("newer", "severity"), [("forbidden", "critical"), ("blank", "critical")])
 def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer, severity):
     cluster = aws.cluster(control_plane_nodes=1)
     aws.settings["HOURLY_RETAIN_COUNT"] = "0"
@@ -323,8 +323,7 @@ def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer,
     aws.advance(days=3)
     check_clusters(aws)
     audit = aws.invoke("audit", {})
-    [finding] = audit["findings"]
-    assert (finding["kind"], finding["severity"]) == ("not_restorable", severity)
+    assert {finding["kind"] for finding in audit["findings"]} == {"not_restorable"} and audit["worst"] == severity
     checked_again = run_commands(aws, audit["text"].partition("check again")[2], "etcd-backup audit")
     assert f"{severity.upper()}  {cluster.name}  not_restorable" in checked_again
 

@@ -8,6 +8,7 @@ from harness.images import put_on, replaced_image
 from harness.invariants import run_commands
 from harness.restore_helpers import apply, ask
 from harness.stack import Stack, at_time, down
+from harness.template import policies
 
 NAME = "k8s.mycompany.tld"
 AUDIT = ("audit",)
@@ -143,3 +144,13 @@ def test_an_incident_whose_state_is_lost_gets_a_last_message(aws, stack, cluster
         garble(aws, key)
     [subject] = [subject for subject in stack.run(hours=1) if "was restored" not in subject]
     assert subject.startswith("RESOLVED")
+
+
+@pytest.mark.slow
+def test_backups_of_kops_that_never_could_be_read_stay_a_warning(aws):
+    stack = Stack(aws, HOURLY_RETAIN_COUNT="0")
+    stack.add_cluster()
+    denial = {"Effect": "Deny", "Action": "s3:GetObject", "Resource": "*etcd.backup.gz"}
+    aws.allow("restore", [*policies("restore", aws.default_settings()), {"Statement": denial}])
+    at_time(aws, "07:15")
+    assert not [subject for subject in stack.run(hours=5) if "CRITICAL" in subject] and stack.text.startswith("WARN")

@@ -57,9 +57,9 @@ def test_a_change_each_morning_postpones_the_alert_for_48_hours_at_most(aws, cha
         elif change == "policy":
             delete_policy(aws)
         aws.invoke("converge", SCHEDULED_EVENT)
-        stack.run(minutes=15, only=("audit",))
+        stack.run(minutes=15, only=("restore", "audit"))
     aws.advance(seconds=max(0, (limit - aws.now).total_seconds()))
-    stack.run(minutes=30, only=("audit",))
+    stack.run(minutes=30, only=("restore", "audit"))
     assert [message["subject"].startswith(PAGE) for message in aws.messages].count(True) == 1
 
 

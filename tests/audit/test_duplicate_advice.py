@@ -82,3 +82,16 @@ def test_a_lost_member_beside_a_node_that_is_away(aws):
     text = audit(aws)
     assert "main/c has no volume" in text and "The volumes of main/b are still there" in text
     assert "Its volumes are still there" not in text and "before another one fails" not in text
+
+
+def test_a_volume_of_events_that_was_replaced_long_ago_is_not_called_blank(aws):
+    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    aws.advance(days=2)
+    old = cluster.volumes["events/a"]
+    tags, aws.ec2.tags[old] = aws.ec2.tags[old], {}
+    cluster.update_by_kops()
+    replace_nodes(aws, cluster)
+    new = cluster.volumes["events/a"]
+    aws.advance(days=20)
+    aws.ec2.tags[old] = tags
+    assert {*choices(audit(aws))} == {old, new}

@@ -109,14 +109,17 @@ def test_members_that_etcd_still_counts_are_missed(aws):
 
 def test_members_that_wait_for_their_nodes_cost_no_quorum(aws):
     stack, cluster = running(aws)
-    aws.zones_without_capacity = {"eu-west-2b", "eu-west-2c"}
     cluster.update_by_kops(members="abc")
+    for name in cluster.groups[1:]:
+        aws.autoscaling.autoscaling_groups[name].desired_capacity = 0
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes[1:])
     cluster.write_spec(STORE)
     stack.working.clear()
-    for _ in range(3):
+    for _ in range(8):
         aws.advance(minutes=1)
         cluster.back_up_by_kops(STORE)
         assert stack.run(minutes=15) == []
+    assert cluster.attached().keys() == {"main/a", "events/a"} and len(cluster.members) == 6
 
 
 def test_the_lock_is_taken_when_ec2_answers_again(aws):

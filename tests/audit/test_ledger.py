@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import Counter
 from datetime import timedelta
 
 import pytest
@@ -200,7 +201,9 @@ def test_a_dead_dlm_is_one_alert_and_one_resolved_although_one_item_could_not_ho
         "CRITICAL: snapshot missing for 12 clusters"
     ]
     items = aws.boto("dynamodb").scan(TableName="restores")["Items"]
-    assert len(items) == 13 and all(len(re.findall(r"k\d+\.", json.dumps(item))) <= 1 for item in items)
+    items = [item for item in items if item["cluster"]["S"].endswith("/alerts")]
+    # The account's item only has the name of each cluster.
+    assert len(items) == 13 and all(max(Counter(re.findall(r"k\d+\.", json.dumps(it))).values()) == 1 for it in items)
     aws.dlm_misses_runs = False
     at_time(aws, "07:00")
     aws.invoke("restore", SCHEDULED_EVENT)

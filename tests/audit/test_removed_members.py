@@ -18,6 +18,8 @@ NAME = "k8s.mycompany.tld"
 DOWN = f"CRITICAL: etcd is down for {NAME}"
 LOST = f"CRITICAL: volume missing for {NAME}"
 STOPPED = f"CRITICAL: backups stopped for {NAME}"
+# The hourly read finds that the volumes of the removed members stand still.
+STALE = f"WARNING: etcd warning for {NAME}"
 REMOVED = "kops's spec no longer has this member"
 PAGE = "docs/runbooks/change-members.md"
 
@@ -157,7 +159,7 @@ def test_shrinking_that_costs_the_quorum_pages_when_the_backups_stop(stack, clus
     stack.working.clear()
     shrink(cluster)
     assert stack.run(minutes=75) == [STOPPED]
-    assert stack.run(hours=1) == []
+    assert stack.run(hours=1) == [STALE] and "because the quorum may need them" in stack.text
 
 
 @pytest.mark.parametrize("interval_minutes", [15, 30])
@@ -167,7 +169,7 @@ def test_an_outage_is_not_resolved_because_the_spec_shrinks(aws, stack, cluster,
     assert stack.run(minutes=30) == [DOWN]
     shrink(cluster)
     edit_spec(aws, cluster, manager={"backupInterval": f"{interval_minutes}m0s"})
-    assert stack.run(hours=2) == [STOPPED]
+    assert [subject for subject in stack.run(hours=2) if subject != STALE] == [STOPPED]
 
     # The runbook says to bring the members back.
     volumes = cluster.volumes
@@ -206,6 +208,8 @@ def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(
     assert text.startswith("WARNING") and text.count(REMOVED) == 2
     assert text.count("If etcdctl member list lacks it, also for events") == text.count("explain change-members") == 2
     run_commands(aws, text, "aws ec2 delete-tags")
+    aws.advance(minutes=15)
+    cluster.back_up_by_kops(STORE)  # Until now, the emulation has taken kops's backups from a removed volume.
     assert cluster.members == ["events/a", "main/a"] and audit(aws).startswith("OK")
 
 
@@ -277,7 +281,8 @@ def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, 
     assert stack.run(minutes=30) == [DOWN]
 
     remove_tags(aws, cluster, "bc")
-    assert stack.run(minutes=30) == [f"RESOLVED: etcd is down for {NAME}"]
+    # etcd still counts them.
+    assert [one for one in stack.run(minutes=30) if "etcd warning" not in one] == [f"RESOLVED: etcd is down for {NAME}"]
 
 
 # The ways out in docs/runbooks/change-members.md

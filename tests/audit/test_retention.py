@@ -204,10 +204,12 @@ def warning_days(aws, days):
 def test_a_stray_count_hides_no_deleted_snapshots(aws, is_seen):
     cluster = recorded_cluster(aws, is_managed=True)
     at_time(aws, "05:35")
+    aws.invoke("restore", SCHEDULED_EVENT)
     change_daily(aws, RetainRule={"Count": 3})
     assert not is_seen or audited(aws) == "14/14"
     at_time(aws, "06:30")
-    aws.invoke("converge", SCHEDULED_EVENT)
+    for function in ("converge", "restore"):
+        aws.invoke(function, SCHEDULED_EVENT)
     assert audited(aws) == audited(aws) == "3/14 retention_wrong"
     assert "lacks the snapshots of 11 of the last 14 daily runs" in aws.messages[-1]["message"]
     assert marked_gaps(aws) == 11 * len(cluster.volumes)
@@ -258,8 +260,10 @@ def test_the_runs_without_a_policy_are_only_a_finding_when_there_is_one_again(aw
     recorded_cluster(aws, is_managed=True)
     delete_policy(aws)
     aws.advance(days=2)
-    assert audited(aws) == "12/14 policy_missing not_restorable"
+    assert audited(aws) == "12/14 not_restorable policy_missing"
     aws.invoke("converge", SCHEDULED_EVENT)
+    assert audited(aws).startswith("12/14") and "snapshot_missing" in audited(aws)  # The last one is 50 hours old.
+    aws.advance(days=1)
     assert audited(aws).startswith("12/14") and "retention_wrong" in audited(aws)
 
 
@@ -410,6 +414,7 @@ def test_a_backup_by_hand_from_before_our_policy_is_no_run(aws):
     aws.invoke("restore", {"action": "backup", "cluster": cluster.name})
     at_time(aws, "09:00")
     retire_policy(aws, "DISABLED")
+    aws.invoke("restore", SCHEDULED_EVENT)
     assert audited(aws) == "13/14 retention_wrong"
 
 

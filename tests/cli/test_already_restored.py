@@ -111,7 +111,8 @@ def test_yes_is_refused_with_any_backup_until_24_hours_have_passed(aws, cluster)
     for options in (("--at", at), ("--backup", first["backup"]["id"]), ("--copy",), LOCAL):
         assert refused(aws, *options)["errorType"] == "AlreadyRestored"
     aws.advance(minutes=10)
-    assert_runs_on(aws, cluster, volumes_of(restore(aws, "--at", at, "--yes")))
+    assert "already restored" in refused(aws, "--at", at)["held_because"]
+    assert_runs_on(aws, cluster, volumes_of(restore(aws, "--backup", cluster.back_up()["main/a"], "--yes")))
 
 
 @pytest.mark.parametrize("second", ["a rollback", "of a lost cluster", "resumed"])

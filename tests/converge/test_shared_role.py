@@ -120,7 +120,7 @@ def test_the_way_out_of_the_security_guide_keeps_the_snapshots_going(aws, policy
 
     aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     iam, aws.settings["ROLE_NAME"] = aws.boto("iam"), "etcd-snapshots"
-    assert snapshots_of_a_day() == (["WARNING: etcd backup settings were changed"], True)
+    assert snapshots_of_a_day() == (["New parameters of the etcd backups were applied"], True)
     iam.detach_role_policy(**ROLE, PolicyArn=IAM_POLICY_ARN)
     assert snapshots_of_a_day() == ([], True) and policy.role_arn.endswith("/etcd-snapshots")
     roles = iam.list_entities_for_policy(PolicyArn=IAM_POLICY_ARN)["PolicyRoles"]

@@ -84,7 +84,12 @@ class Scene(Aws):
     def deploy_stack(self) -> str:
         """Returns what converge says."""
         self.has_stack = True
-        self.settings |= {"STATE_STORE": STORE, "DRILL_INTERVAL_DAYS": "7"}
+        self.settings |= {
+            "STATE_STORE": STORE,
+            "DRILL_INTERVAL_DAYS": "7",
+            "WEEKLY_REPORT": "true",
+            "DELETE_ROOT_SNAPSHOTS": "true",
+        }
         return self.invoke("converge", {})["text"]
 
     def add_replica(self) -> None:

@@ -9,6 +9,7 @@ import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -193,6 +194,17 @@ class DeployedFunction:
         assert self.permissions.unused() == []
 
 
+def leave_root_snapshot(aws, cluster, policy_id, role):
+    """It is of a node that was replaced a month ago."""
+    volume = aws.boto("ec2").create_volume(Size=1, AvailabilityZone=f"{aws.region}a")["VolumeId"]
+    tags = {"KubernetesCluster": cluster.name, "Name": f"a.masters.{cluster.name}", f"k8s.io/role/{role}": "1"}
+    tags |= {"kops.k8s.io/instancegroup": "a", "aws:dlm:lifecycle-policy-id": policy_id}
+    for days in (31, 30):
+        snapshot = aws.take_snapshot(volume, tags | {"aws:dlm:lifecycle-schedule-name": "Daily 2 week etcd snapshots"})
+        snapshot.start_time, snapshot.status = snapshot.start_time - timedelta(days=days), "completed"
+    aws.ec2.delete_volume(volume)
+
+
 def test_functions_need_exactly_their_permissions(aws, functions):
     converge, schedule = functions["converge"], SCHEDULED_EVENT
     aws.boto("iam").create_role(
@@ -203,6 +215,11 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     break_everything(aws, converge.settings["ROLE_NAME"], policy_id)
     assert converge.invoke(schedule)["outcome"] == "changed"
     assert converge.invoke({"action": "plan"})["outcome"] == "unchanged"
+    # converge ends its own subscription of an earlier address.
+    aws.permissions["converge"] = read_policies([{"Statement": {"Effect": "Allow", "Action": "*", "Resource": "*"}}])
+    aws.invoke("converge", schedule, settings=converge.settings | {"ALERT_EMAIL": "earlier@mycompany.tld"})
+    aws.permissions["converge"] = converge.permissions
+    converge.invoke(schedule)
 
     # This cluster also has a node that only runs an API server.
     cluster = aws.kops_fleet(next(fleet for fleet in kops_fleets() if "k8s.io/role/apiserver" in json.dumps(fleet)))
@@ -216,6 +233,8 @@ def test_functions_need_exactly_their_permissions(aws, functions):
         functions["restore"].invoke({"cluster": "typo", "action": "plan"})
     assert functions["restore"].invoke({"cluster": cluster.name, "action": "backup"})["backups"]
     aws.advance(hours=23)  # the check locks a daily snapshot
+    for role in ("master", "control-plane"):
+        leave_root_snapshot(aws, cluster, policy_id, role)
     functions["restore"].invoke(schedule)  # the first check is a drill
     assert any(call.operation == "DeleteVolume" for call in aws.calls)
     event = {"cluster": cluster.name, "kms_key_id": key.rpartition("/")[2]}
@@ -632,6 +651,8 @@ PATTERNS = {
     "RetainCount": whole_numbers("RETAIN_COUNT", 2, 1000),
     "HourlyRetainCount": whole_numbers("HOURLY_RETAIN_COUNT", 0, 1000),
     "DrillIntervalDays": whole_numbers("DRILL_INTERVAL_DAYS", 0, 365),
+    "WeeklyReport": ("WEEKLY_REPORT", [], {"": ["true", "false"], "template function": ["no", "False", ""]}),
+    "DeleteRootSnapshots": ("DELETE_ROOT_SNAPSHOTS", [], {"": ["true", "false"], "template function": ["0", ""]}),
     "SnapshotLock": ("SNAPSHOT_LOCK", [], {"": ["compliance", "none"], "template function": ["off", "None", ""]}),
     "PermissionsBoundary": (
         "PERMISSIONS_BOUNDARY",

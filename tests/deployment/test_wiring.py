@@ -47,6 +47,7 @@ def test_each_setting_that_the_code_reads_gets_the_parameter_of_its_name():
     names = re.findall(r'(?:read\s*\.\w+|variable)\(\s*"([A-Z_]+)"', code)
     stack = Deployed(**{name: f"the value of {name}" for name in Deployed().parameters})
     values = stack.parameters | {"RestoresTable": stack.values["Restores"]}
+    values["ExistingTopicArn"] = values["AlertTopicArn"]
     assert stack.outputs["RestoresTable"] == values["RestoresTable"]
     assert stack["RestoreFunction"]["MemorySize"] == values["RestoreMemorySize"]
     for function in functions(stack).values():

@@ -90,7 +90,7 @@ def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members)
 
 @pytest.mark.parametrize("members", cases(["a"], ["abc"]))
 def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
-    assert "may be only [a warning]" in told_after("etcd was emptied, and there is no state store")
+    assert "4.5 hours" in told_after("new backups are damaged, empty or stale")
     [words] = re.findall(r'\| "(.*?)", for the snapshots of most members', section(ALERTS, "not_restorable"))
     aws.advance(hours=21)
     stack = Stack(aws, STATE_STORE="none")
@@ -103,17 +103,17 @@ def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
     assert warning.startswith("WARNING")
     [finding] = [found for found in stack.audits[-1]["findings"] if found["kind"] == "not_restorable"]
     assert finding["message"].count(words) == len(members)
+    assert stack.run(hours=2)[-1] == f"CRITICAL: no good new backups for {NAME}"
 
     assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done" and uids(aws, cluster) == before
 
 
 @pytest.mark.slow
-def test_deleted_keys_are_told_with_the_next_daily_check(aws, stack, tmp_path):
-    assert told_after("all keys were deleted") == "up to a day, with the next daily check"
+def test_deleted_keys_are_told_within_90_minutes(aws, stack, tmp_path):
+    assert told_after("the cluster has another Kubernetes cluster's data") == "90 minutes"
     cluster = stack.add_cluster()
     assert stack.run(minutes=30) == []
     # It is still the same etcd, and the API server creates kube-system again within a minute.
     put_on(aws, cluster, {"main/a": with_other_uid(aws.ec2.volumes[cluster.volumes["main/a"]].image, tmp_path, 1)})
-    assert stack.run(hours=21, minutes=45) == [] and f"{aws.now:%H:%M}" == "06:45"
-    [page] = stack.run(minutes=30)
+    [page] = stack.run(minutes=90)
     assert page.startswith("CRITICAL") and "may have lost its data" in stack.text

@@ -68,7 +68,7 @@ def test_a_missing_snapshot_is_taken(aws, stack, cluster):
     assert f"CRITICAL: snapshot missing for {NAME}" in stack.run(minutes=45)
     taken = send_offered(aws, alert(aws), "backup")["text"]
     assert taken.index(WAIT) < taken.index("To see what a restore would do")
-    assert f"RESOLVED: snapshot missing for {NAME}" in stack.run(minutes=45)
+    assert not [subject for subject in stack.run(minutes=45) if "RESOLVED" in subject]  # That waits for DLM.
     assert WAIT not in aws.command("backup", NAME).stdout
 
 

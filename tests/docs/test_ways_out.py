@@ -236,6 +236,7 @@ def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, 
 def test_a_mark_for_deletion_can_be_removed_after_a_restore(aws, stack):
     cluster, mark = stack.add_cluster(), [{"Key": "delete-after", "Value": "tomorrow"}]
     aws.boto("ec2").create_tags(Resources=[cluster.volumes["main/a"]], Tags=mark)
+    cluster.back_up()  # The oldest snapshot has the mark.
     run(aws, "restore", "--yes")
     assert "delete-after" in aws.ec2.tags[cluster.volumes["main/a"]]
     aws.boto("ec2").delete_tags(Resources=[cluster.volumes["main/a"]], Tags=mark)

@@ -246,7 +246,7 @@ def test_lifecycle_manager_takes_snapshots_and_deletes_old_ones(aws):
     managed = {
         "aws:dlm:lifecycle-policy-id": policy,
         "aws:dlm:lifecycle-schedule-name": "Daily",
-        "aws:dlm:managed": "true",
+        "dlm:managed": "true",
     }
     assert tags_of(snapshots[0]) == volume_tags | managed | {"SnapshotCreator": "DLM"}
 

@@ -167,7 +167,7 @@ class Aws(EmulatedAws):
         return {**os.environ, **endpoint, "AWS_ACCESS_KEY_ID": program, "AWS_SECRET_ACCESS_KEY": program}
 
     def default_settings(self) -> dict[str, str]:
-        """Creates a topic and a table, as the stack does. There are no drills, unless a test asks for them."""
+        """Creates a topic and a table, as the stack does. A test must ask for drills and weekly reports."""
         if f":{self.region}:" not in self._topic:
             self._topic = self.boto("sns").create_topic(Name="alerts")["TopicArn"]
             self.boto("sns").subscribe(TopicArn=self._topic, Protocol="email", Endpoint="team@mycompany.tld")
@@ -182,6 +182,7 @@ class Aws(EmulatedAws):
             "ALERT_TOPIC_ARN": self._topic,
             "RESTORES_TABLE": self._table,
             "DRILL_INTERVAL_DAYS": "0",
+            "WEEKLY_REPORT": "false",
             **self.settings,
         }
 

@@ -438,7 +438,11 @@ def _configuration(
             "max": 1,
             "root": {"volume_size": 64, "volume_type": "gp3"},
             "root_tagged": True,
-            "tags": {**common, "Name": f"control-plane-{zone}-{letter}.masters.{name}"},
+            "tags": {
+                **common,
+                "Name": f"control-plane-{zone}-{letter}.masters.{name}",
+                "kops.k8s.io/instancegroup": f"control-plane-{zone}-{letter}",
+            },
         }
         for letter, zone in zone_of.items()
     ]

@@ -160,3 +160,11 @@ def deny(aws, action, resource="*"):
     ]
     aws.allow("restore", [{"Statement": statements}])
     return f"is not authorized to perform: {action}"
+
+
+def age_tags(aws, volume):
+    """The volume has always had its present tags of its own, so its snapshots have them too."""
+    own = {key: value for key, value in aws.ec2.tags[volume].items() if key != "Name" and "/" not in key}
+    for id, snapshot in aws.ec2.snapshots.items():
+        if snapshot.volume_id == volume:
+            aws.ec2.tags[id].update(own)

@@ -7,7 +7,7 @@ import pytest
 
 from harness.invariants import assert_runs_on, run_commands, volumes_of
 from harness.lambda_runtime import ROOT, FunctionError
-from harness.restore_helpers import apply, calls_of, changes, plan, refusal, small_cluster
+from harness.restore_helpers import age_tags, apply, calls_of, changes, plan, refusal, small_cluster
 from harness.template import policies, tags_known_to_restore
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
@@ -77,6 +77,7 @@ def test_a_restore_ends_with_its_rollback(aws, restore_rules, case):
         del tags["Name"]
         fill(tags)
     before = dict(tags)
+    age_tags(aws, cluster.volumes["main/a"])
     restore(aws, cluster, **({"copy": True} if is_unusual else {}))
     assert aws.ec2.tags[cluster.volumes["main/a"]].items() >= before.items()
 
@@ -91,6 +92,7 @@ def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands
     tags |= demanded
     if case != "room left":
         fill(tags)
+    age_tags(aws, cluster.volumes["main/a"])
     own = {key: value for key, value in tags.items() if key not in of_kops}
     denial = {"Effect": "Deny", "Action": "ec2:CreateSnapshot", "Resource": "*:snapshot/*"}
     denials = [denial | {"Condition": {"Null": {f"aws:RequestTag/{key}": "true"}}} for key in demanded]
@@ -108,6 +110,7 @@ def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands
 def test_a_tag_that_is_forbidden_on_snapshots_costs_no_rollback(aws, rule):
     cluster = small_cluster(aws)
     aws.ec2.tags[cluster.volumes["main/a"]]["team"] = "platform"
+    age_tags(aws, cluster.volumes["main/a"])
     if rule == "tag policy":
         aws.fail("ec2", "CreateSnapshot", code="TagPolicyViolation", status=400)
     else:

@@ -88,11 +88,12 @@ def test_the_event_returns_a_plan_if_downloads_get_no_answer(aws, cluster, file)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("file", HANGING_FILES)
-def test_yes_restores_the_snapshot_if_downloads_get_no_answer(aws, cluster, file):
+def test_yes_only_plans_if_downloads_get_no_answer(aws, cluster, file):
     snapshot = cluster.back_up()["main/a"]
     lose_after_backup_of_kops(aws, cluster, minutes=45)
     fail_downloads(aws, file=file, hangs=True)
-    assert restored(aws, cluster, "--yes") == snapshot
+    run = aws.command("restore", cluster.name, "--yes", "-o", "json")
+    assert (run.returncode, json.loads(run.stdout)["backup"]["id"]) == (1, snapshot) and not changes(aws)
 
 
 @pytest.mark.parametrize("file", HANGING_FILES)
@@ -229,10 +230,10 @@ def test_the_event_restores_if_the_newer_backup_is_damaged(aws, cluster):
 
 
 @pytest.mark.slow
-def test_yes_and_events_with_a_choice_go_on(aws, cluster):
+def test_a_named_backup_and_copies_go_on(aws, cluster):
     snapshot = cluster.back_up()["main/a"]
     lose_after_backup_of_kops(aws, cluster, minutes=45)
     fail_listings(aws)
-    for choice in ({"backup": snapshot}, {"at": f"{aws.now:%FT%TZ}"}, {"copy": True}):
+    for choice in ({"backup": snapshot}, {"copy": True}):
         assert "Newer backups may exist" not in plan(aws, cluster, **choice)["text"]
-    assert restored(aws, cluster, "--yes") == snapshot
+    assert restored(aws, cluster, backup=snapshot) == snapshot

@@ -160,3 +160,26 @@ def test_volumes_from_old_snapshots_only_win_if_etcd_has_run_on_them(aws, has_ru
     assert plan(aws, cluster)["backup"]["id"] == (snapshot if has_run else by_kops)
     cluster.lose_volumes()
     assert plan(aws, cluster)["backup"]["id"] == (snapshot if has_run else by_kops)
+
+
+@pytest.mark.parametrize(("damaged_members", "is_held"), cases([("b", False)], [("bc", True)]))
+def test_a_damaged_member_only_counts_if_etcd_may_have_gone_on(aws, tmp_path, damaged_members, is_held):
+    cluster = aws.cluster(etcd_clusters=("main",))
+    put_on(aws, cluster, {f"main/{one}": damaged(sound_image("main", "abc", one), tmp_path) for one in damaged_members})
+    cluster.let_etcd_live()
+    aws.advance(minutes=30)
+    cluster.scale_groups(0)
+    aws.advance(hours=5)
+    cluster.back_up()
+    cluster.lose_volumes()
+    assert ("held_because" in plan(aws, cluster)) == is_held
+
+
+def test_snapshots_of_blank_volumes_that_were_deleted_again_hold_nothing_up(aws):
+    cluster = small_cluster(aws)
+    cluster.lose_volumes()
+    cluster.update_by_kops()
+    aws.advance(hours=2)
+    cluster.back_up()
+    cluster.lose_volumes()
+    assert aws.restore({"cluster": NAME})["stage"] == "done"

@@ -7,6 +7,7 @@ from harness.fleet import FULL_SIZE
 from harness.images import read_file
 from harness.invariants import assert_runs_on, invoke_offered, run_commands, volumes_of
 from harness.restore_helpers import (
+    age_tags,
     apply,
     assert_all_is_encrypted,
     calls_of,
@@ -150,6 +151,7 @@ def test_iam_allows_each_change_of_tags_whichever_tag_shows_the_member(aws, chan
     tags = {key: value for key, value in (aws.ec2.tags[old] | changed).items() if value}
     assert "k8s.io/role/control-plane" not in tags
     aws.ec2.tags[old] = tags | {f"tag-{n}": "blue" for n in range(50 - len(tags))}
+    age_tags(aws, old)
     if "Name" not in changed:
         run_commands(aws, refusal(plan, aws, cluster).message)
     answer = aws.plan_and_restore({"cluster": cluster.name})
@@ -169,6 +171,7 @@ def test_new_volumes_are_like_the_old_ones_and_get_their_tags(aws):
     free = 50 - len(aws.ec2.tags[old])
     aws.boto("ec2").create_tags(Resources=[old], Tags=[{"Key": f"tag-{n}", "Value": "blue"} for n in range(free)])
     tags_before = dict(aws.ec2.tags[old])
+    age_tags(aws, old)
 
     answer = aws.plan_and_restore({"cluster": cluster.name})
 

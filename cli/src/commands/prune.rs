@@ -1,19 +1,15 @@
 //! `etcd-backup prune`
 //!
-//! It always runs here, with the person's own credentials, so that no function needs the right to delete a backup.
-
-mod decide;
-#[cfg(test)]
-mod tests;
+//! It always runs here, with the person's own credentials, so that no function needs the right to delete a backup of etcd.
 
 use std::cell::Cell;
 
 use clap::Args;
-use etcd_backup_aws::{dlm, ec2, locks};
+use etcd_backup_aws::ec2;
+use etcd_backup_backups::prune::{Item, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{Backup, BackupError, Selector};
-use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
 use etcd_backup_core::format::{count, short_list, utc};
@@ -25,7 +21,6 @@ use itertools::Itertools;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde_json::{Value, json};
 
-use self::decide::{Decision, Facts, Item, PruneReason, Refusal, Request, Resource, decide};
 use crate::args::ClusterArgs;
 use crate::client::{Client, Function};
 use crate::error::{Exit, Failure};
@@ -154,46 +149,24 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
         }
         promised => promised.ok().flatten().unwrap_or_default(),
     };
-    let policies = dlm::policies(aws).await?;
-    // The catalog needn't have the snapshots of root volumes, nor the written ones.
-    let mut snapshots = ec2::control_plane_snapshots(aws, cluster).await?;
-    snapshots.extend(ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, cluster.as_str()), None).await?);
-    let snapshots = snapshots.into_iter().chain(catalog.snapshots.clone()).unique_by(|it| it.id.clone()).collect_vec();
-    let mut volumes = ec2::volumes_by_id(aws, &snapshots.iter().map(|snapshot| &snapshot.volume_id).collect()).await?;
-    volumes.extend(ec2::cluster_volumes(aws, cluster).await?);
-    let volumes = volumes.into_iter().unique_by(|it| it.id.clone()).collect_vec();
-    let locks = locks::all(aws).await?;
+    let leftovers = Leftovers::read(&catalog).await?;
     let chosen = if request.is_deleted {
         Ok(None)
     } else {
         select::choose(&mut catalog, &Selector::Latest).await.map(|choice| Some(choice.opened.backup))
     };
-    let health = catalog.health().await?;
-
-    loop {
-        let facts = Facts {
-            state: health.state().clone(),
-            has_unfinished_restore,
-            chosen: chosen.as_ref().ok().and_then(Option::as_ref),
-            backups: &catalog.backups,
-            policies: &policies,
-            volumes: &volumes,
-            snapshots: &snapshots,
-            locks: &locks,
-            promised: &promised,
-        };
-        match (decide(request, &facts), &chosen) {
-            (Decision::Read(backup), _) => drop(catalog.metadata(&backup).await.map_err(failure)?),
-            (Decision::Refuse(Refusal::NoGoodBackup), Err(error)) => {
-                return Err(failure(error.clone()).after("Nothing is deleted without a good backup."));
-            }
-            (Decision::Refuse(refusal), _) => return Err(refused(refusal, &facts.state, arguments, client)),
-            (Decision::Prune(items), _) => {
-                let (delete, keep) = items.into_iter().partition(Item::is_deleted);
-                let of_etcd = volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)).cloned();
-                let etcd_volumes = of_etcd.sorted_by_key(|volume| volume.id.clone()).collect();
-                return Ok(Plan { delete, keep, backup: facts.chosen.cloned(), etcd_volumes });
-            }
+    let recorded = Recorded { has_unfinished_restore, promised };
+    let backup = chosen.as_ref().ok().and_then(Option::as_ref);
+    match (leftovers.judge(&mut catalog, request, &recorded, backup).await.map_err(failure)?, &chosen) {
+        (Err((Refusal::NoGoodBackup, _)), Err(error)) => {
+            Err(failure(error.clone()).after("Nothing is deleted without a good backup."))
+        }
+        (Err((refusal, state)), _) => Err(refused(refusal, &state, arguments, client)),
+        (Ok(items), _) => {
+            let (delete, keep) = items.into_iter().partition(Item::is_deleted);
+            let of_etcd = leftovers.volumes.into_iter().filter(|volume| has_etcd_tag(&volume.tags));
+            let etcd_volumes = of_etcd.sorted_by_key(|volume| volume.id.clone()).collect();
+            Ok(Plan { delete, keep, backup: backup.cloned(), etcd_volumes })
         }
     }
 }

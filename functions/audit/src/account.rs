@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use etcd_backup_aws::control_plane::{self, ControlPlane};
 use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
-use etcd_backup_aws::sns::{self, Subscribers};
 use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::tags::{
@@ -24,6 +23,7 @@ use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::channel::Channel;
 use crate::memory::Memory;
 use crate::replica::Replica;
 
@@ -79,8 +79,7 @@ pub struct Account {
     pub control_planes: BTreeMap<ClusterName, Result<ControlPlane, AwsError>>,
     /// Whether each bucket of the state stores keeps old versions of files.
     pub versioning: BTreeMap<String, Result<bool, AwsError>>,
-    /// Who gets the alerts. `None` if that is unknown.
-    pub subscribers: Option<Subscribers>,
+    pub channel: Channel,
 }
 
 /// What the lists of the account have of one cluster.
@@ -186,9 +185,7 @@ impl Account {
             Some((name.clone(), Replica::read(aws, replica, name, store, now).await))
         });
         account.replicas = join_all(read).await.into_iter().flatten().collect();
-        if let Some(topic) = &settings.alert_topic_arn {
-            account.subscribers = sns::subscribers(aws, topic).await;
-        }
+        account.channel = Channel::read(aws, settings).await;
         Ok(account)
     }
 

@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
-use etcd_backup_core::error::Error;
-use etcd_backup_records::{Records, RecordsError};
+use etcd_backup_core::error::{AwsError, Error};
+use etcd_backup_core::restore::Record;
+use etcd_backup_records::{REPORT, Records, RecordsError};
 use itertools::{Itertools, chain};
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -21,7 +23,7 @@ use crate::finding::{Finding, Severity};
 use crate::memory::{Notes, Subject};
 use crate::response::Audit;
 use crate::rules::{self, Results};
-use crate::{runs, sight, text, unchecked};
+use crate::{runs, sight, text, unchecked, weekly};
 
 /// What an audit sends. It is the field `alert` of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -62,18 +64,44 @@ impl Sender<'_> {
     ///
     /// If a message can't be published. The next audit then sends it.
     pub async fn send(&self, mode: Mode, audit: &mut Audit) -> Result<Option<usize>, Error> {
-        match mode {
-            Mode::Changes => return self.send_changes(audit).await.map(Some),
-            Mode::All => {
-                let listed = audit.findings.iter().filter(|finding| !self.is_told_once(finding)).cloned().collect_vec();
-                // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
-                if !listed.is_empty() || unchecked::has_failed_call(self.context) {
-                    self.publish(text::alert(audit, &listed, self.invocation), audit).await?;
-                }
-            }
-            Mode::Nothing => {}
+        let Context { account, now, .. } = *self.context;
+        let mut sent = match mode {
+            Mode::Nothing => return Ok(None),
+            Mode::Changes => self.send_changes(audit).await.map(Some),
+            Mode::All => self.send_all(audit).await.map(|()| None),
+        };
+        if sent.is_ok()
+            && !audit.alerted
+            && let Some(probe) = account.channel.probe(self.invocation.subject("Alerts arrive again"))
+        {
+            sent = self.publish(probe, audit).await.and(sent);
         }
-        Ok(None)
+        account.channel.note(self.records(), sent.as_ref().err(), now).await;
+        Ok(sent?)
+    }
+
+    async fn send_all(&self, audit: &mut Audit) -> Result<(), AwsError> {
+        let context = self.context;
+        let listed = audit.findings.iter().filter(|finding| !self.is_told_once(finding)).cloned().collect_vec();
+        // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
+        if !listed.is_empty() || unchecked::has_failed_call(context) {
+            self.publish(text::alert(audit, &listed, self.invocation), audit).await?;
+        }
+        if !context.settings.sends_weekly_report || !is_from_aws(&self.invocation.event) {
+            return Ok(());
+        }
+        // Without its record, the report comes with each daily audit on Monday.
+        let mut record: Record<Timestamp> = self.records().read(REPORT).await.unwrap_or_default();
+        if weekly::is_due(record.latest().copied(), context.now) {
+            self.publish(weekly::report(context, audit, self.invocation), audit).await?;
+            (record.key, record.entries) = (REPORT.to_owned(), vec![context.now]);
+            drop(self.records().save(&mut record).await);
+        }
+        Ok(())
+    }
+
+    fn records(&self) -> Records<'_> {
+        Records::new(self.aws, self.context.settings)
     }
 
     /// Whether the daily list leaves out a warning about the past, which nobody can change. It is sent when it is news.
@@ -85,7 +113,7 @@ impl Sender<'_> {
     }
 
     /// If a record can't be read or saved, no later audit could confirm a finding. It is then sent at once.
-    async fn send_changes(&self, audit: &mut Audit) -> Result<usize, Error> {
+    async fn send_changes(&self, audit: &mut Audit) -> Result<usize, AwsError> {
         let Self { context, results, .. } = *self;
         if let Some(error) = &context.account.memory_failure {
             return self.send_unconfirmed(|_, _| true, error, audit).await;
@@ -105,18 +133,23 @@ impl Sender<'_> {
                 notes.history.incident = Some(Incident::new(context.now));
             }
             let changes = notes.history.add(&evidence);
+            let past = &memory.of(&subject).past_incidents;
+            notes.past_incidents = weekly::past_incidents(past, changes.ended.as_ref(), context.now);
             ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
             new.insert(subject.clone(), changes.new);
             unconfirmed.insert(subject.clone(), notes.history.unsent(evidence.found()));
             all.insert(subject, notes);
         }
         let open = all.iter().filter(|(_, notes)| notes.history.incident.is_some());
-        all.entry(None).or_default().with_incident = open.filter_map(|(subject, _)| subject.clone()).collect();
+        let with_incident = open.filter_map(|(subject, _)| subject.clone()).collect();
+        let of_account = all.entry(None).or_default();
+        of_account.with_incident = with_incident;
+        of_account.first_audit_at = memory.of(&None).first_audit_at.or(Some(context.now));
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
         for alert in text::last_alerts(audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;
         }
-        let failures = BTreeMap::from_iter(memory.save(Records::new(self.aws, context.settings), all).await);
+        let failures = BTreeMap::from_iter(memory.save(self.records(), all).await);
         if let Some(error) = failures.values().next() {
             let is_unsaved =
                 |subject: &_, key: &_| failures.contains_key(subject) && unconfirmed[subject].contains(key);
@@ -147,7 +180,7 @@ impl Sender<'_> {
         is_sent: impl Fn(&Subject, &FindingKey) -> bool,
         error: &RecordsError,
         audit: &mut Audit,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize, AwsError> {
         audit.unchecked.insert(0, format!("Alerts may be repeated, because their record can't be used: {error}"));
         self.send_findings(is_sent, audit).await
     }
@@ -157,7 +190,7 @@ impl Sender<'_> {
         &self,
         is_sent: impl Fn(&Subject, &FindingKey) -> bool,
         audit: &mut Audit,
-    ) -> Result<usize, Error> {
+    ) -> Result<usize, AwsError> {
         let symptoms = self.results.symptoms.iter().filter_map(|symptom| {
             // A finding with several events is only as severe as the new ones.
             let new = symptom.keys().into_iter().filter(|key| is_sent(&symptom.cluster, key));
@@ -170,7 +203,7 @@ impl Sender<'_> {
         Ok(findings.iter().filter(|finding| finding.severity == Severity::Critical).count())
     }
 
-    async fn publish(&self, alert: Alert, audit: &mut Audit) -> Result<(), Error> {
+    async fn publish(&self, alert: Alert, audit: &mut Audit) -> Result<(), AwsError> {
         if let Some(topic_arn) = &self.context.settings.alert_topic_arn {
             sns::publish(self.aws, topic_arn, &alert).await?;
             audit.alerted = true;

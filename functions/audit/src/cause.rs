@@ -30,6 +30,7 @@ pub enum Cause {
     Duplicate,
     EtcdTag,
     Fault(VolumeFault),
+    TagLimit,
     TargetTag,
     /// The keys of the wrong tags, each with the value that it has.
     Tags(Vec<(String, Option<String>)>),

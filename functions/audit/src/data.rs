@@ -28,8 +28,11 @@ impl Data {
         let later = || backups.all.iter().filter(|one| one.at > good_at + STALE_AFTER && !one.is_from_future(now));
         // Only the check remembers that a backup can't be read.
         let plan = check.and_then(|check| check.outcome.as_ref().ok());
+        // A kind of backup that never could be read stays a warning, because somebody may deny it on purpose.
+        let was_readable = |one: &Backup| backups.good().any(|(other, _)| other.source.kind() == one.source.kind());
         let is_unusable = |one: &&Backup| {
-            backups.is_damaged(one) || plan.is_some_and(|plan| plan.bad_backups.backups().any(|bad| bad.id == one.id))
+            let is_bad = plan.is_some_and(|plan| plan.bad_backups.backups().any(|bad| bad.id == one.id));
+            backups.is_damaged(one) || is_bad && was_readable(one)
         };
         let is_stale = |one: &&Backup| backups.metadata(one).is_some_and(|data| data.is_stale(one.at));
         let has_volume = |name: &String| etcd.volumes.keys().any(|key| key.is_main() && key.member == *name);

@@ -8,6 +8,7 @@ mod alerts;
 mod calendar;
 mod cause;
 mod changes;
+mod channel;
 mod cluster;
 mod context;
 mod data;
@@ -29,6 +30,7 @@ mod tests;
 mod text;
 mod unchecked;
 mod verdict;
+mod weekly;
 
 use std::collections::BTreeSet;
 
@@ -85,7 +87,8 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     let event = read(&invocation.event)?;
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let account = Account::read(&aws, &settings, &event.clusters, now, event.now.is_none()).await?;
+    let mut account = Account::read(&aws, &settings, &event.clusters, now, event.now.is_none()).await?;
+    account.channel.only_looks = event.alert == Mode::Nothing && event.now.is_none() || event.widget.is_some();
     // The dashboard would join a command and its event in one line.
     let shell = Shell { has_events: invocation.shell.has_events && event.widget.is_none(), ..invocation.shell.clone() };
     let context = Context::new(&settings, &shell, now, &account);

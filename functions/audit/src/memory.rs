@@ -14,6 +14,7 @@ use crate::changes::History;
 use crate::deadline::Deadline;
 use crate::format_1;
 use crate::sight::Sight;
+use crate::weekly::Past;
 
 /// How many records are read or written at the same time.
 const AT_ONCE: usize = 16;
@@ -35,6 +36,11 @@ pub struct Notes {
     /// For the account: the clusters with an incident. It must get a last message even if their own record is lost.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_incident: BTreeSet<ClusterName>,
+    /// For the account: the time of the first audit, which follows the deployment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_audit_at: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past_incidents: Vec<Past>,
     /// Whether format 1 had an open `snapshot_missing`. It had no deadlines.
     #[serde(skip)]
     pub awaits_snapshots: bool,

@@ -32,7 +32,7 @@ pub use self::old_data::AGE_ALLOWED;
 use crate::context::Context;
 use crate::finding::{self, Finding, Severity};
 use crate::verdict::{self, Verdict};
-use crate::{locks, sight};
+use crate::{channel, locks, sight};
 
 pub struct Results {
     pub verdicts: BTreeMap<ClusterName, Verdict>,
@@ -92,7 +92,7 @@ pub fn joined(symptoms: &[Finding], verdicts: &BTreeMap<ClusterName, Verdict>) -
 fn all_rules(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::from_iter(chain!(
         stack::cluster_missing(context),
-        stack::subscriber_missing(context),
+        channel::subscriber_missing(context),
         stack::records_unreadable(context),
         sight::blind(context, &None),
         sight::lists_refused(context),
@@ -113,6 +113,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         let found = chain!(
             volumes::volume_not_targeted(context, volume),
             volumes::volume_tag_wrong(context, volume),
+            volumes::too_many_tags(context, volume),
             volumes::volume_would_be_deleted(context, volume),
         );
         findings.extend(found.map(|finding| finding.of_volume(volume)));

@@ -130,7 +130,7 @@ impl ClusterSummary {
 }
 
 /// A short form that fits a column: `12 min ago`.
-fn ago(time: Timestamp, now: Timestamp) -> String {
+pub fn ago(time: Timestamp, now: Timestamp) -> String {
     format!("{} ago", age(time, now))
 }
 

@@ -52,20 +52,32 @@ pub fn alert(audit: &Audit, told: &[Finding], invocation: &Invocation) -> Alert 
 
 /// The last messages of incidents. RESOLVED never shares one, because people close their incident on that word.
 pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &Invocation) -> Vec<Alert> {
-    let given_up = ended.iter().filter_map(|(cluster, incident)| {
-        let name = cluster.as_ref()?;
-        let (subject, why) = match incident.end? {
-            End::Resolved | End::Accepted => return None,
-            End::Deleted => ("was never restored", "The cluster was deleted over 4 days ago, and was never restored."),
-            End::Excluded => {
-                ("is no longer audited", "Somebody has given the cluster's volumes the tag etcd-backup=off.")
-            }
-        };
-        let kinds = list(incident.findings.keys().map(<&str>::from));
-        let kinds = if kinds.is_empty() { LOST } else { &kinds };
-        let text = advice!("This is the last message about {kinds} of {name}. {why} To see which backups are left:")
-            .command(invocation.shell.etcd_backup("list", name));
-        Some(message(&format!("WARNING: {name} {subject}"), vec![text.to_string().into()], 0, audit, invocation))
+    let ends = [
+        (
+            End::Deleted,
+            ["was never restored", "were never restored"],
+            "The cluster was deleted over 4 days ago, and was never restored.",
+        ),
+        (
+            End::Excluded,
+            ["is no longer audited", "are no longer audited"],
+            "Somebody has given the cluster's volumes the tag etcd-backup=off.",
+        ),
+    ];
+    // SNS suspends an e-mail subscription that gets over 10 messages a second, so all clusters share one.
+    let given_up = ends.into_iter().filter_map(|(end, subjects, why)| {
+        let own = ended.iter().filter(|(_, incident)| incident.end == Some(end));
+        let own = own.filter_map(|(cluster, incident)| Some((cluster.as_ref()?, incident))).collect_vec();
+        let subject =
+            format!("WARNING: {} {}", named(own.iter().map(|(name, _)| *name))?, subjects[usize::from(own.len() > 1)]);
+        let texts = own.iter().map(|(name, incident)| {
+            let kinds = list(incident.findings.keys().map(<&str>::from));
+            let kinds = if kinds.is_empty() { LOST } else { &kinds };
+            let text =
+                advice!("This is the last message about {kinds} of {name}. {why} To see which backups are left:");
+            text.command(invocation.shell.etcd_backup("list", name)).to_string().into()
+        });
+        Some(message(&subject, limited(texts, FINDINGS_MAX, "cluster").collect(), 0, audit, invocation))
     });
     let resolved = ended.iter().filter(|(_, incident)| incident.end == Some(End::Resolved)).collect_vec();
     given_up.chain((!resolved.is_empty()).then(|| resolved_alert(audit, &resolved, invocation))).collect()
@@ -111,7 +123,7 @@ fn paragraphs(texts: impl IntoIterator<Item = String>) -> impl Iterator<Item = P
     texts.into_iter().filter(|text| !text.is_empty()).map(Paragraph::Other)
 }
 
-fn headline(audit: &Audit) -> String {
+pub fn headline(audit: &Audit) -> String {
     let all = audit.clusters.len();
     let refused = audit.clusters.iter().filter(|cluster| cluster.restorable == Some(false)).count();
     // The backups of an emptied cluster may be fine, and "can't be restored" would read as if they were gone.
@@ -162,12 +174,12 @@ fn for_clusters<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> String {
     named(clusters).map(|named| format!(" for {named}")).unwrap_or_default()
 }
 
-fn worst_first(audit: &Audit) -> impl ExactSizeIterator<Item = &ClusterSummary> {
+pub fn worst_first(audit: &Audit) -> impl ExactSizeIterator<Item = &ClusterSummary> {
     audit.clusters.iter().sorted_by_key(|cluster| (cluster.restorable != Some(false), cluster.down.is_none()))
 }
 
 /// The first items, and one that counts the others.
-fn limited<T: From<String>>(
+pub fn limited<T: From<String>>(
     items: impl ExactSizeIterator<Item = T>,
     max: usize,
     noun: &str,

@@ -161,7 +161,8 @@ pub fn notes(context: &Context) -> Vec<String> {
         let when = if is_accepted { "on purpose" } else { "over 4 days ago" };
         advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster").to_string()
     }));
-    for (name, _) in account.records.iter().filter(|(_, it)| it.are_restores_unreadable && it.blocked_by.is_none()) {
+    let unreadable = account.records.iter().filter(|(_, it)| it.are_restores_unreadable);
+    for (name, _) in unreadable.filter(|(name, it)| it.blocked_by.is_none() || !context.clusters.contains_key(*name)) {
         notes.push(format!("A record of {name} can't be read, so findings may ignore its restores."));
     }
     if let Some(error) = &account.locks_failure {

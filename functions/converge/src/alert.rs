@@ -3,12 +3,13 @@
 use etcd_backup_aws::Aws;
 use etcd_backup_aws::dlm::{self, ENABLED, ERROR, Policy};
 use etcd_backup_aws::function::Invocation;
-use etcd_backup_aws::sns::{self, Alert};
+use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::format::reported;
 use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
+use etcd_backup_records::Outbox;
 use jiff::tz::TimeZone;
 
 use crate::actual::Actual;
@@ -17,16 +18,24 @@ use crate::response::{Outcome, Response};
 
 const DECIDE: &str = "Decide as described above. Until then, this alert comes once a day.";
 
+/// What an invocation has found, beside its response.
+pub struct News<'a> {
+    pub ownership: Ownership,
+    pub is_role_open: bool,
+    /// See [`crate::decide::has_only_new_parameters`].
+    pub has_only_new_parameters: bool,
+    pub duplicate_tags: &'a [DuplicateTag],
+}
+
 /// The alert about a change or a stop of DLM, or the daily one about what converge may not correct.
 pub fn alert(
     invocation: &Invocation,
     settings: &Settings,
-    ownership: Ownership,
-    is_role_open: bool,
+    news: &News,
     actual: &Actual,
-    duplicate_tags: &[DuplicateTag],
     response: &Response,
 ) -> Option<Alert> {
+    let News { ownership, is_role_open, duplicate_tags, .. } = *news;
     let policy = actual.dlm_policies.first();
     let cause = policy.and_then(|policy| dlm::reported_cause(&invocation.event, policy));
     let stopped = policy.filter(|policy| cause.is_some() || policy.state == ERROR);
@@ -60,6 +69,7 @@ pub fn alert(
                 is_role_open.then(|| role_is_open(invocation, response))
             };
         }
+        None if news.has_only_new_parameters => return Some(parameters_were_applied(invocation, response)),
         None => "The etcd backup was not as configured.".to_owned(),
     };
     let text = format!("{heading}\n\n{}", response.text);
@@ -79,9 +89,7 @@ pub async fn announce_consent(aws: &Aws, settings: &Settings, invocation: &Invoc
         text: format!("{who} has agreed to this:\n{agreed}"),
         next_steps: Vec::new(),
     };
-    if let Some(topic_arn) = &settings.alert_topic_arn
-        && let Err(error) = sns::publish(aws, topic_arn, &alert).await
-    {
+    if let Err(error) = Outbox::of_converge(aws, settings).send(&alert).await {
         tracing::warn!("{error}");
     }
 }
@@ -100,6 +108,14 @@ fn dlm_has_stopped(invocation: &Invocation, policy: &Policy, text: String) -> Al
         subject: invocation.subject("CRITICAL: DLM stopped taking etcd snapshots"),
         text,
         next_steps: vec![next_step.command(get).topic("policy_missing")],
+    }
+}
+
+fn parameters_were_applied(invocation: &Invocation, response: &Response) -> Alert {
+    Alert {
+        subject: invocation.subject("New parameters of the etcd backups were applied"),
+        text: format!("The stack has new parameters, and converge has applied them.\n\n{}", response.text),
+        next_steps: Vec::new(),
     }
 }
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::actual::Actual;
 use crate::desired::{Desired, names_others};
 use crate::differences::{Operation, Resource, ResourceChange, changes};
+use crate::memory::Parameters;
 
 const ADOPTION: &str = "converge adopts resources that existed before it. If Terraform manages them, first remove them \
     from its state. From then on, converge corrects them every hour";
@@ -126,6 +127,26 @@ pub fn decide(settings: &Settings, partition: &str, account: &str, actual: &Actu
         (Action::Apply, without_consent, safe_changes)
     };
     Decision { action, ownership, desired, changes, needs_consent, has_consent, plan_id, is_role_open }
+}
+
+/// Whether the parameters have changed, and nobody has edited anything: the last ones would need no change.
+pub fn has_only_new_parameters(
+    last: &Parameters,
+    settings: &Settings,
+    partition: &str,
+    account: &str,
+    actual: &Actual,
+) -> bool {
+    let present = Parameters::of(settings);
+    let Decision { action, changes, .. } =
+        decide(&last.in_settings(settings), partition, account, actual, &Event::default());
+    let is_due_to_role = |change: &ResourceChange| match change.resource {
+        Resource::IamRole | Resource::IamAttachment => true,
+        Resource::IamPolicy => false,
+        Resource::DlmPolicy => matches!(&change.differences[..], [only] if only.field == "execution_role_arn"),
+    };
+    let is_explained = |change| last.role != present.role && is_due_to_role(change);
+    *last != present && (action == Action::Plan || changes.iter().all(is_explained))
 }
 
 /// The warning about a role that differs, and that converge may not change.

@@ -45,6 +45,8 @@ pub struct Desired {
     pub details: PolicyDetails,
     /// How the daily check locks the policy's snapshots, once converge manages it.
     pub snapshot_lock: Option<LockMode>,
+    /// Whether the daily run deletes the policy's expired snapshots of root volumes, once converge manages it.
+    pub deletes_root_snapshots: bool,
     /// How many volumes have one of the target tags. `None` if they weren't listed.
     pub volume_count: Option<usize>,
     /// What can't be as configured, and what people should know about the changes.
@@ -87,6 +89,7 @@ impl Desired {
                 .collect(),
             details,
             snapshot_lock: settings.snapshot_lock,
+            deletes_root_snapshots: settings.deletes_root_snapshots,
             volume_count: None,
             warnings,
         }

@@ -15,6 +15,10 @@ use crate::decide::{Action, Decision, Event, Ownership};
 use crate::desired::Desired;
 use crate::differences::ResourceChange;
 
+const DELETIONS_WILL_BEGIN: &str = "\n\nWhen converge manages the policy, a stack will also begin to delete its snapshots \
+    of control-plane root volumes that no longer exist, once they are past the retention of their schedule. That includes \
+    those that exist today, and no snapshot of etcd. The stack's parameter DeleteRootSnapshots changes this.";
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
     action: Action,
@@ -85,11 +89,10 @@ impl Response {
         for warning in &warnings {
             text += &format!("\n\nWarning: {warning}");
         }
-        if let Some(mode) = desired.snapshot_lock
-            && action == Action::Plan
-            && actual.dlm_policies.first().is_none_or(|policy| !policy.is_adopted())
-        {
-            text += &locks_will_begin(mode);
+        let ours = actual.dlm_policies.first();
+        if action == Action::Plan && ours.is_none_or(|policy| !policy.is_adopted()) {
+            text.extend(desired.snapshot_lock.map(locks_will_begin));
+            text.extend((desired.deletes_root_snapshots && ours.is_some()).then_some(DELETIONS_WILL_BEGIN));
         }
         let needs_decision = !has_consent && !needs_consent.is_empty();
         let sentences = needs_consent.join("\n- ");

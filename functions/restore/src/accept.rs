@@ -3,7 +3,7 @@
 //! It only writes the record of the accepted cluster. It deletes no backup, and ends no lock.
 
 use etcd_backup_aws::locks;
-use etcd_backup_aws::sns::{self, Alert};
+use etcd_backup_aws::sns::Alert;
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, Doubtful, Selector, Source};
@@ -15,6 +15,7 @@ use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{AcceptOutcome, Acceptance, Action, Event, Problem};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
+use etcd_backup_records::Outbox;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
@@ -72,7 +73,7 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
     tracing::info!(reported_caller = context.caller_arn, fingerprint = change.fingerprint, "change accepted");
     let mut text = format!("Accepted {}.", change.title);
     if let Err(problem) = announce(context, cluster, &change).await {
-        text += &format!("\nThe alert topic wasn't told of it: {}", problem.text(event, shell));
+        text += &format!("\nThe alert topic wasn't told of it yet: {}", problem.text(event, shell));
     }
     if change.accepted.data.is_some() {
         text += &match plan::check(context, &Event::new(Action::Check, cluster)).await {
@@ -284,9 +285,6 @@ async fn how_long_it_stays(context: Context<'_>, catalog: &Catalog<'_>, last: &B
 
 /// Tells the alert topic who has accepted what. This is no finding, so it pages nobody.
 async fn announce(context: Context<'_>, cluster: &ClusterName, change: &Change) -> Result<(), Problem> {
-    let Some(topic) = &context.settings.alert_topic_arn else {
-        return Ok(());
-    };
     let who = context.caller_arn.map_or("Somebody".to_owned(), reported);
     let (region, account) = (&context.shell.region, context.account);
     let alert = Alert {
@@ -294,7 +292,7 @@ async fn announce(context: Context<'_>, cluster: &ClusterName, change: &Change) 
         text: format!("{who} has accepted {}, in {region} of account {account}.\n\n{}", change.title, change.summary),
         next_steps: Vec::new(),
     };
-    Ok(sns::publish(context.aws, topic, &alert).await?)
+    Ok(Outbox::of_restores(context.aws, context.settings, cluster).send(&alert).await?)
 }
 
 fn not_running(state: &ClusterState, cluster: &ClusterName, shell: &Shell) -> Problem {

@@ -7,6 +7,7 @@ use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER, Verification, state_store_note};
+use etcd_backup_core::cluster::tags::INSTANCE_GROUP;
 use etcd_backup_core::cluster::tags::{ETCD, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
@@ -295,7 +296,7 @@ fn to_back_up(
     for (key, volumes) in &by_member {
         for volume in volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)) {
             let mut tags = volume.tags.clone();
-            tags.retain(|key, _| !key.starts_with("aws:"));
+            tags.retain(|key, _| !key.starts_with("aws:") && !key.eq_ignore_ascii_case(INSTANCE_GROUP));
             wanted.push((key.clone(), volume.id.clone(), tags));
         }
         if !volumes.iter().any(|volume| has_etcd_tag(&volume.tags)) {

@@ -10,6 +10,7 @@
 mod accept;
 mod apply;
 mod backups;
+mod clean_up;
 mod context;
 mod drift;
 #[cfg(test)]

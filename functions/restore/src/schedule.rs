@@ -1,5 +1,6 @@
 //! What the function does every minute: it resumes restores that nobody works on, or else makes the daily runs that are
-//! due. A daily run checks a cluster, locks a snapshot, and sometimes goes on as a drill. Between two runs, a check is
+//! due. A daily run checks a cluster, locks a snapshot, deletes expired root snapshots, and sometimes goes on as a
+//! drill. Between two runs, a check is
 //! repeated if the hourly read asks for it, when its problem is solved, or while it lacks the evidence that new volumes
 //! or a new etcd have the data. It also deletes the records of clusters that are long gone.
 //!
@@ -14,10 +15,10 @@ use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::error::{AwsError, Error, ErrorKind};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{Action, Check, DailyRun, Event, Problem, Record, Restore, Stage};
+use etcd_backup_core::restore::{Action, Check, DailyRun, Event, Problem, Record, Restore, Stage, WEEK};
 use etcd_backup_core::runs::STARTED_WITHIN;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_records::Remembered;
+use etcd_backup_records::{Outbox, Remembered};
 use futures::FutureExt;
 use futures::future::join_all;
 use itertools::chain;
@@ -28,7 +29,7 @@ use tracing::Instrument;
 use crate::context::Context;
 use crate::locks::Locked;
 use crate::watch::REPEATED_AFTER;
-use crate::{apply, locks, others, plan, watch};
+use crate::{apply, clean_up, locks, others, plan, watch};
 
 /// With less time than this, an invocation leaves a daily run to the next one.
 const RUN_SECONDS_MIN: u64 = 10 * 60;
@@ -50,6 +51,12 @@ const RECORDS_KEPT: SignedDuration = SignedDuration::from_hours(90 * 24);
 /// Handles an invocation by the schedule.
 pub async fn run(context: Context<'_>) -> Result<(), Error> {
     let all = context.records.all().await?;
+    for (cluster, _) in all.iter().filter(|(_, remembered)| !remembered.unsent.is_empty()) {
+        if let Err(error) = Outbox::of_restores(context.aws, context.settings, cluster).flush().await {
+            tracing::warn!("{error}");
+            break;
+        }
+    }
     let now = Timestamp::now();
     let work = |record: &Record<Restore>| record.needs_work(now).then(|| resume(context, record.clone()));
     let workers = Vec::from_iter(all.values().filter_map(|records| work(&records.restores)));
@@ -125,6 +132,10 @@ pub struct Found {
 }
 
 impl Found {
+    fn is_running(&self) -> bool {
+        !self.is_stopped && self.volumes.iter().any(|volume| volume.attachment.is_some())
+    }
+
     /// Notes in a daily run what the audit can't see later.
     fn note(&self, run: &mut DailyRun, now: Timestamp) {
         run.reviewed_at = now;
@@ -246,12 +257,11 @@ async fn is_solved(context: Context<'_>, check: &Check) -> bool {
 
 /// Whether the newest backup is read every hour: while the cluster runs, and while the check has a finding about it.
 fn is_watched(found: &Found, check: Option<&Check>) -> bool {
-    let is_running = !found.is_stopped && found.volumes.iter().any(|volume| volume.attachment.is_some());
     let has_finding = check.is_none_or(|check| match &check.outcome {
         Ok(plan) => plan.metadata().is_some_and(|metadata| metadata.has_nospace_alarm),
         Err(problem) => matches!(problem, Problem::Backup(_)),
     });
-    !found.is_off && (is_running || has_finding)
+    !found.is_off && (found.is_running() || has_finding)
 }
 
 /// Takes a lock that is still due, reads the newest backup, and repeats the check if it may no longer be true.
@@ -265,11 +275,13 @@ async fn review_check(
     let Some(mut run) = record.entries.pop() else { return Ok(()) };
     found.note(&mut run, now);
     run.next_read_at = is_watched(found, check).then(|| run.next_read_at.unwrap_or(now));
+    // A daily run that has crashed has left its lease. The same backup would probably crash this invocation too.
+    let has_just_crashed = record.leased_until.is_some_and(|until| now < until + REPEATED_AFTER);
     let needs_read = run.next_read_at.is_some_and(|at| at <= now);
-    let needs_lock = run.lock_again_at.take_if(|at| *at <= now).is_some();
+    let needs_lock = run.lock_again_at.take_if(|at| *at <= now && !has_just_crashed).is_some();
     record.entries = vec![run.clone()];
     // If the record can't be saved, another invocation was faster.
-    if !context.records.save(&mut record).await? || found.is_off {
+    if !context.records.save(&mut record).await? || found.is_off || has_just_crashed {
         return Ok(());
     }
     if needs_lock {
@@ -281,6 +293,9 @@ async fn review_check(
         log_failure(watched.map(|watched| {
             (needs_check, run.next_read_at) = (watched.needs_check, Some(watched.next_read_at.max(now)));
         }));
+    }
+    if !needs_check {
+        clean_up(context, cluster, &mut run, found).await;
     }
     if record.latest() != Some(&run) {
         context.save_with_retry(&Record { entries: vec![run], ..record }).await?;
@@ -325,6 +340,7 @@ async fn daily_run(
     let lock_again_at = Some(began_at + LOCK_REPEATED_AFTER);
     let mut run =
         DailyRun { began_at, has_no_backup: false, lock_failure: None, lock_again_at, next_read_at: None, ..last };
+    run.awaits_clean_up = context.settings.deletes_root_snapshots;
     found.note(&mut run, began_at);
     // If this invocation crashes, the lease runs out. The audit reports that, and the run isn't repeated that day.
     record.entries = vec![run.clone()];
@@ -341,12 +357,29 @@ async fn daily_run(
     // The lock reads another backup, which needs room on the disk. A drill can open this one again.
     backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
     lock(context, cluster, &mut run, Some(&check)).await;
+    clean_up(context, cluster, &mut run, found).await;
     log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));
 
     if with_drill && let Ok(plan) = check.outcome {
         apply::drill(context, plan, backup).await?;
     }
     Ok(())
+}
+
+/// Cleans up, unless that is done for today or the cluster doesn't run, and notes the outcome in the daily run.
+async fn clean_up(context: Context<'_>, cluster: &ClusterName, run: &mut DailyRun, found: &Found) {
+    if !(run.awaits_clean_up && context.settings.deletes_root_snapshots && found.is_running()) || found.is_off {
+        return;
+    }
+    let mut deleted = 0;
+    let work = Box::pin(clean_up::root_snapshots(context, cluster, &mut deleted));
+    // Other clusters wait. A later review goes on with the rest.
+    let outcome = timeout(context.time_left() / 5, work).await;
+    run.awaits_clean_up = outcome.as_ref().map_or(true, |done| done.as_ref().is_err_and(|it| it.outage().is_some()));
+    log_failure(outcome.unwrap_or(Ok(())));
+    let now = Timestamp::now();
+    run.deleted_snapshots.retain(|(at, _)| now < *at + WEEK);
+    run.deleted_snapshots.extend((deleted > 0).then_some((now, deleted)));
 }
 
 /// Locks a snapshot, and notes the outcome in the daily run.

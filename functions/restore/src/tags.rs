@@ -1,15 +1,13 @@
 //! The tags of the volumes and snapshots that a restore creates.
 
 use etcd_backup_core::cluster::tags;
-use etcd_backup_core::cluster::tags::Tags;
+use etcd_backup_core::cluster::tags::{TAGS_MAX, Tags};
 use etcd_backup_core::ids::{ClusterName, MemberKey, RestoreId};
 use etcd_backup_core::restore::Restore;
 use etcd_backup_core::settings::Settings;
 use itertools::Itertools;
 use jiff::Timestamp;
 
-/// EC2 allows no more tags on a volume.
-const TAGS_MAX: usize = 50;
 /// The number of tags by which control-plane nodes and kops find a volume.
 const NEEDED_TAGS: usize = 6;
 
@@ -26,7 +24,7 @@ pub fn with_labels(mut tags: Tags, labels: &Tags) -> Tags {
 
 /// Adds all tags by which control-plane nodes, kops and DLM of any version find a member's volume.
 ///
-/// Removes the tags of AWS and of this project.
+/// Removes the tags of AWS and of this project, and the one with which IAM would let the daily run delete its snapshots.
 pub fn of_member(
     mut tags: Tags,
     cluster: &ClusterName,
@@ -34,7 +32,7 @@ pub fn of_member(
     members: &[&MemberKey],
     settings: &Settings,
 ) -> Tags {
-    let foreign = ["aws:", "dlm:", tags::OURS];
+    let foreign = ["aws:", "dlm:", tags::OURS, tags::INSTANCE_GROUP];
     // IAM ignores the case of keys.
     tags.retain(|key, _| !foreign.iter().any(|prefix| key.to_lowercase().starts_with(prefix)));
     // At EC2's limit of 50 tags, a missing tag is left out if control-plane nodes found the old volume without it.

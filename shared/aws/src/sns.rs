@@ -5,7 +5,7 @@ use etcd_backup_core::error::AwsError;
 use serde_json::{Value, json};
 
 use crate::Aws;
-use crate::error::aws_error;
+use crate::error::{aws_error, incomplete, none_if};
 
 /// SNS accepts at most 256 KiB. JSON can double a text's length, and the message has it twice.
 const TEXT_BYTES_MAX: usize = 60_000;
@@ -43,24 +43,51 @@ pub async fn publish(aws: &Aws, topic_arn: &str, alert: &Alert) -> Result<(), Aw
 /// Whether the alerts of a topic reach anybody.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subscribers {
+    NoTopic,
     /// Mail scanners may follow the link that ends a subscription.
     Nobody,
     Unconfirmed,
     Confirmed,
 }
 
-/// The state of a topic's best subscription. `None` if the topic can't be read.
-///
-/// This lists the subscriptions, because the counts in the topic's attributes are late.
-pub async fn subscribers(aws: &Aws, topic_arn: &str) -> Option<Subscribers> {
+/// A subscription that isn't deleted.
+#[derive(Clone, Debug)]
+pub struct Subscription {
+    pub endpoint: String,
+    pub is_confirmed: bool,
+}
+
+/// The subscriptions of a topic. `None` if it doesn't exist. The counts in its attributes would be late.
+pub async fn subscriptions(aws: &Aws, topic_arn: &str) -> Result<Option<Vec<Subscription>>, AwsError> {
     let list = aws.sns().list_subscriptions_by_topic().topic_arn(topic_arn);
-    let all = list.into_paginator().items().send().try_collect().await.ok()?;
-    let states = all.iter().map(|subscription| match subscription.subscription_arn() {
-        Some("Deleted") => Subscribers::Nobody,
-        Some("PendingConfirmation") => Subscribers::Unconfirmed,
-        _ => Subscribers::Confirmed,
-    });
+    let all = list.into_paginator().items().send().try_collect().await;
+    let all = none_if("NotFound", all.map_err(aws_error("sns:ListSubscriptionsByTopic")))?;
+    let read = |found: aws_sdk_sns::types::Subscription| {
+        let arn = found.subscription_arn.filter(|arn| arn != "Deleted")?;
+        Some(Subscription { endpoint: found.endpoint.unwrap_or_default(), is_confirmed: arn != "PendingConfirmation" })
+    };
+    Ok(all.map(|all| all.into_iter().filter_map(read).collect()))
+}
+
+/// The state of a topic's best subscription. `None` if the topic can't be read.
+pub async fn subscribers(aws: &Aws, topic_arn: &str) -> Option<Subscribers> {
+    let Some(all) = subscriptions(aws, topic_arn).await.ok()? else { return Some(Subscribers::NoTopic) };
+    let states = all.iter().map(|one| if one.is_confirmed { Subscribers::Confirmed } else { Subscribers::Unconfirmed });
     Some(states.max().unwrap_or(Subscribers::Nobody))
+}
+
+/// Lets SNS ask an address to confirm its subscription. Returns the ARN that it has once it is confirmed.
+pub async fn subscribe(aws: &Aws, topic_arn: &str, address: &str) -> Result<String, AwsError> {
+    const OPERATION: &str = "sns:Subscribe";
+    let subscribe = aws.sns().subscribe().topic_arn(topic_arn).protocol("email").endpoint(address);
+    let answer = subscribe.return_subscription_arn(true).send().await.map_err(aws_error(OPERATION))?;
+    answer.subscription_arn.ok_or_else(|| incomplete(OPERATION))
+}
+
+/// Ends a confirmed subscription. It is no error if it is gone already.
+pub async fn unsubscribe(aws: &Aws, arn: &str) -> Result<(), AwsError> {
+    let answer = aws.sns().unsubscribe().subscription_arn(arn).send().await;
+    none_if("NotFound", answer.map_err(aws_error("sns:Unsubscribe"))).map(drop)
 }
 
 impl Alert {

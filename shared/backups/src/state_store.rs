@@ -14,6 +14,7 @@ use etcd_backup_core::state_store::{
 use etcd_data::ReadError;
 use futures::future::join_all;
 use itertools::Itertools;
+use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::error::OpenError;
@@ -81,6 +82,7 @@ async fn read_one(
         warnings.push(*warning);
         None
     });
+    let (spec, spec_written_at) = spec.map_or((None, None), |(spec, written_at)| (Some(spec), written_at));
 
     let (locations, elsewhere) = locations(aws, &home, spec.as_ref(), settings).await?;
     warnings.extend(elsewhere);
@@ -115,6 +117,7 @@ async fn read_one(
         found_in: if has_files { vec![store.clone()] } else { Vec::new() },
         other_region: spec.as_ref().and_then(Spec::region).filter(|region| *region != aws.region()),
         spec,
+        spec_written_at,
         backup_stores,
         lost_files,
         keys_written_at,
@@ -164,14 +167,13 @@ async fn locations(
     Ok((locations, warnings))
 }
 
-async fn read_spec(aws: &Aws, home: &S3Prefix) -> Result<Option<Spec>, Box<StateStoreWarning>> {
+/// Also returns when it was written.
+async fn read_spec(aws: &Aws, home: &S3Prefix) -> Result<Option<(Spec, Option<Timestamp>)>, Box<StateStoreWarning>> {
     let unread = |error| StateStoreWarning::SpecUnread(Some(error));
     let listed = s3::list(aws, home, CLUSTER_SPEC).await.map_err(unread)?;
-    if !listed.contains_key(CLUSTER_SPEC) {
-        return Ok(None);
-    }
+    let Some(file) = listed.get(CLUSTER_SPEC) else { return Ok(None) };
     let yaml = s3::read(aws, home, CLUSTER_SPEC, SPEC_BYTES_MAX).await.map_err(unread)?;
-    Ok(Some(Spec::parse(&yaml).map_err(StateStoreWarning::SpecInvalid)?))
+    Ok(Some((Spec::parse(&yaml).map_err(StateStoreWarning::SpecInvalid)?, file.written_at)))
 }
 
 /// Those of the needed files in a folder that nobody can read before S3 has restored them.

@@ -34,6 +34,14 @@ pub struct Settings {
     pub permissions_boundary: Option<String>,
     /// `ALERT_TOPIC_ARN`: the SNS topic for alerts.
     pub alert_topic_arn: Option<String>,
+    /// Whether that is the stack's own topic. It is unless `EXISTING_TOPIC_ARN` is set.
+    pub has_own_topic: bool,
+    /// `ALERT_EMAIL`: the address that should be subscribed to the stack's own topic.
+    pub alert_email: Option<String>,
+    /// `WEEKLY_REPORT`
+    pub sends_weekly_report: bool,
+    /// `DELETE_ROOT_SNAPSHOTS`: whether the daily run deletes expired snapshots of root volumes that are gone.
+    pub deletes_root_snapshots: bool,
     /// `RESTORES_TABLE`: where the records of restores are.
     pub records: Option<RecordsPlace>,
     /// `DRILL_INTERVAL_DAYS`: the days between two drills of a cluster. With 0, none begins by itself.
@@ -108,6 +116,10 @@ impl Settings {
                 let parts: Vec<&str> = text.split(':').collect();
                 matches!(parts[..], ["arn", _, "sns", _, _, name] if !name.is_empty())
             })?,
+            has_own_topic: variable("EXISTING_TOPIC_ARN").is_none_or(|arn| arn.is_empty()),
+            alert_email: variable("ALERT_EMAIL").filter(|address| !address.is_empty()),
+            sends_weekly_report: read.switch("WEEKLY_REPORT")?,
+            deletes_root_snapshots: read.switch("DELETE_ROOT_SNAPSHOTS")?,
             records: read
                 .optional("RESTORES_TABLE", "the name of a DynamoDB table", |text| is_name(text, 3..=255, "_.-"))?
                 .map(RecordsPlace::Table),
@@ -212,6 +224,11 @@ impl Variables<'_> {
         let (min, max) = (accepted.start(), accepted.end());
         let expected = format!("a whole number from {min} to {max}");
         self.value(name, default, &expected, |text| whole_number(text).filter(|count| accepted.contains(count)))
+    }
+
+    /// Reads a setting that is on by default.
+    fn switch(&self, name: &str) -> Result<bool, Error> {
+        self.value(name, "true", "true or false", |text| text.parse().ok())
     }
 
     /// Reads an optional setting. An empty value is the same as none.

@@ -26,6 +26,7 @@ pub struct StateStore {
     pub found_in: Vec<S3Prefix>,
     /// kops's spec. Old versions of kops don't write it.
     pub spec: Option<Spec>,
+    pub spec_written_at: Option<Timestamp>,
     /// The Region in the spec, if it isn't the one of this invocation.
     pub other_region: Option<String>,
     /// One for each etcd cluster. It may be empty.

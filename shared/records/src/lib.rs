@@ -2,7 +2,8 @@
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, its accepted
 //! Kubernetes cluster, and the backups that somebody has read. The last one has an attribute for each backup, so that
-//! invocations can write to it at the same time. The audit has one more item for each cluster, and one for the account.
+//! invocations can write to it at the same time. The audit has one more item for each cluster. The keys of the items
+//! that are about the whole account begin with a slash.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore or
 //! the accepted cluster.
@@ -10,6 +11,7 @@
 
 mod error;
 mod file;
+mod outbox;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +32,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 pub use self::error::RecordsError;
+pub use self::outbox::{Outbox, Unsent};
 
 /// The format of the records that this version reads and writes.
 ///
@@ -47,6 +50,12 @@ const DRILLS: &str = "/drill";
 const ANNOUNCED: &str = "/announced";
 const ACCEPTED: &str = "/accepted";
 const BACKUPS: &str = "/backups";
+const OUTBOX: &str = "/outbox";
+/// The key of converge's record, and the beginning of that of its outbox. template.yaml lets it use no other keys.
+pub const CONVERGE: &str = "/converge";
+/// The audit's record of its last weekly report, and that of its last message that SNS hasn't taken.
+pub const REPORT: &str = "/report/alerts";
+pub const CHANNEL: &str = "/channel/alerts";
 /// The audit's record. That of the account has no name before it. template.yaml lets the audit write no other keys.
 const ALERTS: &str = "/alerts";
 
@@ -70,6 +79,8 @@ pub struct Remembered {
     pub drills: Record<Restore>,
     /// With the choice of the last finished restore: see [`Record::accepted`].
     pub accepted: Option<Accepted>,
+    /// The messages about its restores that SNS hasn't taken yet.
+    pub unsent: Vec<Unsent>,
     /// The backups that somebody has read.
     pub verifications: BTreeMap<BackupId, Verification>,
 }
@@ -268,7 +279,7 @@ impl<'a> Records<'a> {
     ) -> Result<(BTreeMap<ClusterName, Remembered>, BTreeMap<ClusterName, Record<T>>), RecordsError> {
         let items = self.items().await?;
         let alerts = items.iter().filter_map(|(key, item)| {
-            let cluster = key.strip_suffix(ALERTS).filter(|cluster| !cluster.is_empty())?;
+            let cluster = key.strip_suffix(ALERTS).filter(|_| !key.starts_with('/'))?;
             Some((cluster.into(), readable(key, item)))
         });
         Ok((self.remembered(&items), alerts.collect()))
@@ -288,7 +299,7 @@ impl<'a> Records<'a> {
 
     fn remembered(self, items: &BTreeMap<String, Item>) -> BTreeMap<ClusterName, Remembered> {
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
-        for (key, item) in items.iter().filter(|(key, _)| !key.ends_with(ALERTS)) {
+        for (key, item) in items.iter().filter(|(key, _)| !key.ends_with(ALERTS) && !key.starts_with('/')) {
             let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
             let remembered = all.entry(cluster.into()).or_default();
             match topic {
@@ -303,6 +314,7 @@ impl<'a> Records<'a> {
                 DAILY_RUN => remembered.daily_run = readable(key, item),
                 DRILLS => remembered.drills = readable(key, item),
                 ACCEPTED => remembered.accepted = Some(accepted(key, item)),
+                OUTBOX => remembered.unsent = readable(key, item).entries,
                 BACKUPS => remembered.verifications = verifications(item),
                 _ => {}
             }
@@ -317,7 +329,7 @@ impl<'a> Records<'a> {
     /// Deletes all records of a cluster from the table.
     pub async fn delete(self, cluster: &ClusterName) -> Result<(), RecordsError> {
         if let Some(RecordsPlace::Table(table)) = self.place {
-            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, ACCEPTED, "", DAILY_RUN] {
+            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, OUTBOX, ACCEPTED, "", DAILY_RUN] {
                 dynamodb::delete(self.aws, table, &format!("{cluster}{end}")).await?;
             }
         }

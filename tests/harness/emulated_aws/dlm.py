@@ -319,7 +319,7 @@ def _run(aws: "EmulatedAws", policy: Policy, schedules: list[dict[str, Any]]) ->
     tags |= {
         "aws:dlm:lifecycle-policy-id": policy.id,
         "aws:dlm:lifecycle-schedule-name": longest["Name"],
-        "aws:dlm:managed": "true",
+        "dlm:managed": "true",  # EBS user guide, "Snapshot tags"
     }
     copies_tags = any(schedule["CopyTags"] for schedule in schedules)
     targets = {(tag["Key"], tag["Value"]) for tag in policy.details["TargetTags"]}
@@ -347,6 +347,9 @@ def _run(aws: "EmulatedAws", policy: Policy, schedules: list[dict[str, Any]]) ->
             return
         copied = aws.ec2.tags.get(volume_id, {}) if copies_tags else {}
         all_tags = {key: value for key, value in copied.items() if not key.startswith("aws:")} | tags
+        # EC2 refuses more tags. AWS doesn't document what DLM does then.
+        if sum(not key.startswith("aws:") for key in all_tags) > 50:
+            return
         description = f"Created for policy: {policy.id} schedule: {longest['Name']}"
         snapshot = aws.take_snapshot(volume_id, all_tags, description, outcome)
         policy.snapshots[longest["Name"], volume_id].append(snapshot.id)

@@ -96,7 +96,9 @@ def list_subscriptions(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     Its GetTopicAttributes always counts none. So does SNS for some time (test_sns, `test_delivery_lambda`).
     """
     backend = sns_backends[aws.account][aws.region]
-    topic = backend.get_topic(call.parameters["TopicArn"])
+    topic = backend.topics.get(call.parameters["TopicArn"])
+    if topic is None:
+        raise AwsError("NotFound", "Topic does not exist", 404)
     subscriptions = [
         {
             "SubscriptionArn": "PendingConfirmation" if found.endpoint in aws.unconfirmed_addresses else found.arn,

@@ -243,7 +243,9 @@ def _needs(aws: "EmulatedAws", call: Call) -> list[Need]:
         case "sts":
             return []
         case "sns":
-            return [Need(call.name, parameters["TopicArn"], {})]
+            topic = parameters.get("TopicArn") or parameters["SubscriptionArn"].rpartition(":")[0]
+            keys = {f"sns:{key.lower()}": [parameters[key]] for key in ("Protocol", "Endpoint") if key in parameters}
+            return [Need(call.name, topic, keys)]
         case "dynamodb":
             table = f"arn:aws:dynamodb:{aws.region}:{aws.account}:table/{parameters['TableName']}"
             item = parameters.get("Key") or parameters.get("Item")

@@ -21,6 +21,8 @@ use crate::finding::{Finding, Kind};
 
 /// One run of kops or Terraform creates its volumes within this time (an estimate).
 const CREATED_TOGETHER: SignedDuration = SignedDuration::from_mins(5);
+/// After this time, a volume of another etcd cluster may be filled, although nothing shows that.
+const NEW_FOR: SignedDuration = SignedDuration::from_hours(24);
 
 /// What speaks against a volume, the mildest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -46,7 +48,7 @@ struct Choice<'a> {
 pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let duplicated = cluster.etcd.volumes.iter().filter(|(_, volumes)| volumes.len() > 1);
     let findings = duplicated.map(|(key, volumes)| {
-        let choices = volumes.iter().map(|volume| Choice::new(cluster, key, volume)).collect_vec();
+        let choices = volumes.iter().map(|volume| Choice::new(cluster, key, volume, context.now)).collect_vec();
         // No control-plane node has or finds a stray volume.
         let has_stray = volumes
             .iter()
@@ -69,7 +71,7 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
 }
 
 impl<'a> Choice<'a> {
-    fn new(cluster: &AuditedCluster, key: &MemberKey, volume: &'a Volume) -> Self {
+    fn new(cluster: &AuditedCluster, key: &MemberKey, volume: &'a Volume, now: Timestamp) -> Self {
         // Terraform removes our tag when it adds its own, so the record is asked too.
         let is_replaced = volume.tags.contains_key(REPLACED_BY)
             || cluster.restores.done().any(|restore| restore.old_volumes().contains(&volume.id));
@@ -84,7 +86,7 @@ impl<'a> Choice<'a> {
             (volume.state == VolumeState::Error, Flaw::Failed),
             (is_replaced, Flaw::Replaced),
             (is_foreign, Flaw::Foreign),
-            (is_blank(cluster, key, volume), Flaw::Blank),
+            (is_blank(cluster, key, volume, now), Flaw::Blank),
         ];
         let data_at = read.map(|(at, metadata)| metadata.state_at(at));
         Self { volume, flaw: flaws.into_iter().find_map(|(has, flaw)| has.then_some(flaw)), data_at }
@@ -104,7 +106,7 @@ impl<'a> Choice<'a> {
 /// Whether kops has created a volume blank while the cluster had data, and nothing shows that etcd has filled it.
 ///
 /// Only the backups of `main` are read. So another volume counts like the one that kops has created with it for `main`.
-fn is_blank(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume) -> bool {
+fn is_blank(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume, now: Timestamp) -> bool {
     let is_unfilled = |one: &Volume| cluster.health.all_members().any(|member| member.blank_volumes.contains(&one.id));
     if key.is_main() || volume.is_from_snapshot {
         return is_unfilled(volume);
@@ -112,8 +114,10 @@ fn is_blank(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume) -> bool 
     let of_main = cluster.etcd.volumes.get(&MemberKey::new(MAIN, &key.member)).into_iter().flatten();
     let gap = |one: &Volume| one.created.duration_since(volume.created).abs();
     let twins = of_main.filter(|one| !one.is_from_snapshot && gap(one) < CREATED_TOGETHER);
-    let has_older = || cluster.etcd.volumes[key].iter().any(|other| other.created < volume.created);
-    twins.min_by_key(|one| gap(one)).map_or_else(has_older, |twin| is_unfilled(twin))
+    let is_new = || {
+        now < volume.created + NEW_FOR && cluster.etcd.volumes[key].iter().any(|other| other.created < volume.created)
+    };
+    twins.min_by_key(|one| gap(one)).map_or_else(is_new, |twin| is_unfilled(twin))
 }
 
 /// A joined finding only has the message of its first member, so each line says what it is about.

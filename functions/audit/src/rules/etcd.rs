@@ -139,12 +139,13 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
 
 /// etcd counts members for its quorum that kops has removed, and whose volumes are gone.
 ///
-/// The backup must be from after an audit has seen that, or from just now. Somebody may have removed them since.
+/// The backup must be from after kops's spec or an audit has shown that. Somebody may have removed them since.
 pub fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let (name, members) = (&cluster.name, cluster.only_listed_members());
     let listed_at = cluster.data.good_at.filter(|_| !members.is_empty() && cluster.is_running())?;
     let noticed_at = context.account.memory.of(&Some(name.clone())).only_listed_since;
-    if listed_at < noticed_at.unwrap_or(context.now - STALE_AFTER) {
+    let removed_at = noticed_at.into_iter().chain(cluster.state_store.spec_written_at).min();
+    if listed_at < removed_at.unwrap_or(context.now - STALE_AFTER) {
         return None;
     }
     let message = format!(

@@ -45,7 +45,8 @@ pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
 
 /// A record that may have an unfinished restore, and can't be read. Nobody resumes that restore, and no other begins.
 pub fn record_unreadable(context: &Context) -> Vec<Finding> {
-    let findings = context.account.records.iter().filter_map(|(name, records)| {
+    let of_existing = context.account.records.iter().filter(|(name, _)| context.clusters.contains_key(*name));
+    let findings = of_existing.filter_map(|(name, records)| {
         let finding = Finding::critical(Kind::RestoreUnfinished, records.blocked_by.clone()?, "");
         Some(finding.with_cause(Cause::Unreadable).of_cluster(name).obstacle_if(true))
     });

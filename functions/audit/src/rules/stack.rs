@@ -1,6 +1,5 @@
-//! What the audit itself needs: a cluster, its records, and somebody who gets its alerts.
+//! What the audit itself needs: a cluster, and its records.
 
-use etcd_backup_aws::sns::Subscribers;
 use etcd_backup_core::advice::advice;
 
 use crate::cause::Cause;
@@ -44,21 +43,4 @@ pub fn accepted_unreadable(context: &Context, cluster: &AuditedCluster) -> Optio
         .then("Otherwise restore an earlier backup:")
         .command(context.shell.etcd_backup("list", name));
     Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::Unreadable))
-}
-
-pub fn subscriber_missing(context: &Context) -> Option<Finding> {
-    let subscribe =
-        context.shell.aws("sns subscribe").option("--topic-arn", context.settings.alert_topic_arn.as_ref()?);
-    let (message, next_step) = match context.account.subscribers? {
-        Subscribers::Nobody => (
-            "Nobody gets the alerts, because nobody is subscribed to their topic.",
-            advice!("Subscribe, and confirm the e-mail:")
-                .command(subscribe.words(r#"--protocol email --notification-endpoint "$YOUR_ADDRESS""#)),
-        ),
-        Subscribers::Unconfirmed => {
-            ("The subscription to the alerts isn't confirmed yet.", "Follow the link in the e-mail from AWS.".into())
-        }
-        Subscribers::Confirmed => return None,
-    };
-    Some(Finding::warning(Kind::SubscriberMissing, message, next_step))
 }

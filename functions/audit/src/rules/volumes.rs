@@ -1,12 +1,15 @@
 //! The rules about the volumes that exist.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::tags::{ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, owner};
+use etcd_backup_core::cluster::tags::{
+    DLM_MANAGED, ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags, owner,
+};
 use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::format::count;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 
 use super::deadlines::with_effect;
 use crate::cause::Cause;
@@ -176,6 +179,20 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let message = format!("Control-plane nodes or kops may not find {name}: {problem}.");
     let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(cause);
     Some(with_effect(finding, context, [volume]))
+}
+
+/// DLM copies a volume's tags to each snapshot, and adds others.
+pub fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
+    let added = context.settings.tags_to_add.iter().map(|(key, _)| key.as_str());
+    let keys = chain!(volume.tags.keys().map(String::as_str), added, [DLM_MANAGED]);
+    let needed = keys.filter(|key| !key.starts_with("aws:")).unique().count();
+    let excess = needed.checked_sub(TAGS_MAX).filter(|excess| *excess > 0)?;
+    let message = format!(
+        "The snapshots of {} would need {needed} tags, and EC2 allows {TAGS_MAX}. So DLM may fail to take them.",
+        described(volume)
+    );
+    let next_step = advice!("Remove {} of your own from the volume, or from TagsToAdd.", count(excess, "tag"));
+    Some(Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(Cause::TagLimit))
 }
 
 /// These findings have no cluster, because one volume stops the snapshots of all clusters.

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use etcd_backup_aws::log;
-use etcd_backup_aws::sns::{self, Alert};
+use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, ec2};
 use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::tags::UNUSED;
@@ -18,6 +18,7 @@ use etcd_backup_core::restore::{
 };
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
+use etcd_backup_records::Outbox;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
@@ -404,9 +405,7 @@ async fn publish(context: Context<'_>, status: Status, what: &str) {
         text: status.text,
         next_steps: Vec::new(),
     };
-    if let Some(topic) = &context.settings.alert_topic_arn
-        && let Err(error) = sns::publish(context.aws, topic, &alert).await
-    {
+    if let Err(error) = Outbox::of_restores(context.aws, context.settings, &status.cluster).send(&alert).await {
         tracing::warn!("{error}");
     }
 }

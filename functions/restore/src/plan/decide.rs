@@ -103,7 +103,15 @@ fn untagged_volumes<'a>(situation: &'a Situation, keys: &BTreeSet<MemberKey>) ->
     let snapshots = situation.cluster().snapshots;
     let of_members = keys.iter().filter(|key| key.is_main()).filter_map(|key| snapshots.get(key));
     let is_sound = |snapshot: &&&Snapshot| !situation.backups.is_damaged(&Backup::of_snapshot(snapshot));
-    let last = of_members.flat_map(|all| chain!(all.first(), all.iter().find(is_sound))).collect_vec();
+    // A member that has got another volume has joined with a new id.
+    let has_left = |snapshot: &&Snapshot| {
+        let mut good = situation.backups.good();
+        let newest = good.next().map(|(_, data)| data);
+        let then = good.find(|(backup, _)| backup.at <= snapshot.started).map(|(_, data)| data);
+        newest.zip(then).is_some_and(|(newest, then)| newest.is_same_etcd(then) && newest.member_ids != then.member_ids)
+    };
+    let last = of_members.flat_map(|all| chain!(all.first(), all.iter().find(is_sound)));
+    let last = last.copied().filter(|snapshot| !has_left(snapshot)).collect_vec();
     let is_untagged = |volume: &&Volume| {
         last.iter().any(|snapshot| snapshot.volume_id == volume.id)
             && owner(&volume.tags).is_none_or(|(cluster, _)| cluster != situation.event.cluster)

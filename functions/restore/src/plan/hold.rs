@@ -1,10 +1,11 @@
 //! Decides whether a plan may be applied although nobody has read it.
 
-use etcd_backup_core::backup::{Backup, BackupWarning, STALE_AFTER, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupWarning, STALE_AFTER, Source, TAKEN_TOGETHER, Verification};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::restore::{Hold, Plan, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::StateStoreWarning;
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use super::situation::Situation;
@@ -40,10 +41,23 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let (event, backups, store) = (&plan.event, &situation.backups, &situation.inventory.state_store);
     let metadata = plan.metadata().filter(|_| event.backup.is_none() && event.file.is_none())?;
     let state_at = metadata.state_at(plan.backup.at);
+    let asked_for = || backups.all.iter().filter(|one| event.at.is_none_or(|at| one.at <= at));
+    // etcd only changes with a quorum. So if most members have a good snapshot, those of the others have nothing newer.
+    let good = asked_for().filter(|one| one.member.is_some() && backups.metadata(one).is_some());
+    let settled_at =
+        good.unique_by(|one| &one.member).nth(metadata.members.len() / 2).map(|one| one.at + TAKEN_TOGETHER);
     let after = |margin: SignedDuration| {
-        let is_asked_for = |one: &&Backup| event.at.is_none_or(|at| one.at <= at);
-        let newer = backups.all.iter().filter(is_asked_for).filter(move |one| one.at > state_at + margin);
-        newer.filter(|one| !is_of_later_blank(one, state_at, situation))
+        let newer = asked_for().filter(move |one| one.at > state_at + margin);
+        newer.filter(|one| {
+            one.member.is_none() || Some(one.at) > settled_at && !is_of_later_blank(one, state_at, situation)
+        })
+    };
+    // Of a blank volume that was deleted again, only this shows: it has followed another one since, and not by a restore.
+    let was_blank = |one: &Backup| {
+        matches!(&one.source, Source::Volume(id) if situation.inventory.volume(id).is_none())
+            && backups.all.iter().any(|other| other.member == one.member && other.source != one.source)
+            && backups.all.iter().all(|other| other.source != one.source || other.at > plan.backup.at)
+            && !backups.is_restored_between(&plan.backup, one)
     };
     // A failed download is a failure too, but then the cluster's files were found.
     let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
@@ -54,7 +68,7 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     if is_unlisted || store.warnings.iter().any(lacks_spec) || after(STALE_AFTER).any(is_unreadable) {
         return Some(Hold::UnreadBackups);
     }
-    let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one))?;
+    let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one) && !was_blank(one))?;
     Some(Hold::Damaged(state_at, damaged.at))
 }
 

@@ -50,10 +50,16 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
 /// A clean-up tool marks a volume some days before it deletes it. With that mark, it would delete the new volume at once.
 fn split_inherited(situation: &Situation, key: &MemberKey, tags: Tags) -> (Tags, Tags) {
     let oldest = situation.cluster().snapshots.get(key).and_then(|all| all.last().copied());
+    let volumes = situation.volumes().into_values().flatten().collect_vec();
+    // Without a spec and a snapshot, only this shows a cloud label: all volumes have it.
+    let is_label = |key: &String, value: &String| match situation.spec() {
+        Some(spec) => spec.cloud_labels.contains_key(key),
+        None => oldest.is_none() && volumes.iter().all(|volume| volume.tags.get(key) == Some(value)),
+    };
     tags.into_iter().partition(|(key, value)| {
         !tags::is_optional(key, situation.settings)
             || key == OFF
-            || situation.spec().is_some_and(|spec| spec.cloud_labels.contains_key(key))
+            || is_label(key, value)
             || oldest.is_some_and(|oldest| oldest.tags.get(key) == Some(value))
     })
 }

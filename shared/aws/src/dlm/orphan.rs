@@ -16,7 +16,7 @@ use super::{Policies, retention_bounds};
 /// How long `prune` keeps what no schedule has a retention for, unless a person names another age.
 pub const LEFTOVERS_KEPT: SignedDuration = SignedDuration::from_hours(14 * 24);
 
-/// A snapshot whose volume or schedule is gone, or that DLM has skipped.
+/// A snapshot whose volume or schedule is gone, whose volume is no longer targeted, or that DLM has skipped.
 #[derive(Clone, Copy, Debug)]
 pub struct Orphan {
     /// Whether its schedule still exists. Then nobody can ask for a shorter retention.
@@ -83,7 +83,7 @@ impl Policies {
         let named = schedules.filter(|schedule| snapshot.schedule().is_none_or(|name| schedule.name() == Some(name)));
         match named.map(|schedule| longest_retention(schedule).unwrap_or(SignedDuration::MAX)).max() {
             Some(retention) if self.is_of_present_policy(snapshot) => volume
-                .is_none_or(|volume| is_skipped || volume.is_retired(&cluster))
+                .is_none_or(|volume| is_skipped || volume.is_retired(&cluster) || !self.ours[0].targets(&volume.tags))
                 .then_some(Orphan { has_schedule: true, retention }),
             // Until converge has created the policy again, nothing shows the retention.
             None if self.ours.is_empty() => Some(Orphan { has_schedule: false, retention: SignedDuration::MAX }),
@@ -94,7 +94,7 @@ impl Policies {
         }
     }
 
-    fn is_of_present_policy(&self, snapshot: &Snapshot) -> bool {
+    pub fn is_of_present_policy(&self, snapshot: &Snapshot) -> bool {
         self.ours.first().is_some_and(|policy| snapshot.tags.get(DLM_POLICY) == Some(&policy.id))
     }
 }

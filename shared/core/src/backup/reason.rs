@@ -35,7 +35,9 @@ impl From<String> for Reason {
 
 impl From<Reason> for String {
     fn from(reason: Reason) -> Self {
-        let known = STORED.into_iter().find(|(known, ..)| *known == reason);
-        known.map_or_else(|| reason.to_string(), |(_, name, _)| name.to_owned())
+        match reason {
+            Reason::Other(text) => text,
+            known => STORED.into_iter().filter(|(one, ..)| *one == known).map(|(_, name, _)| name).collect(),
+        }
     }
 }

@@ -28,6 +28,11 @@ pub const ROLE_CONTROL_PLANE: &str = "k8s.io/role/control-plane";
 /// `kops update cluster` finds a volume by its name.
 pub const NAME: &str = "Name";
 
+/// On an instance and its root volume: the name of its instance group. kops gives it to no etcd volume.
+pub const INSTANCE_GROUP: &str = "kops.k8s.io/instancegroup";
+/// EC2 allows no more tags on a volume or a snapshot. Those that begin with `aws:` don't count.
+pub const TAGS_MAX: usize = 50;
+
 /// The etcd clusters that kops can create.
 pub const ETCD_CLUSTERS: [&str; 4] = [MAIN, "events", "cilium", "leases"];
 
@@ -56,6 +61,8 @@ pub const REPLACED_BY: &str = "etcd-backup/replaced-by";
 pub const OFF: &str = "etcd-backup";
 /// On a snapshot that DLM took: the policy's id.
 pub const DLM_POLICY: &str = "aws:dlm:lifecycle-policy-id";
+/// On a snapshot that DLM took. It counts for [`TAGS_MAX`] (EBS user guide, "Snapshot tags").
+pub const DLM_MANAGED: &str = "dlm:managed";
 /// On a snapshot that DLM took: the name of the policy's schedule.
 pub const DLM_SCHEDULE: &str = "aws:dlm:lifecycle-schedule-name";
 

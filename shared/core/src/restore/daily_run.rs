@@ -1,12 +1,15 @@
 //! What the schedule remembers of its daily work on a cluster.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{Backup, BackupMetadata};
 use crate::ids::SnapshotId;
 
-/// The schedule's work on a cluster: a check, a lock, and sometimes a drill.
+/// The time that the weekly report is about.
+pub const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+/// The schedule's work on a cluster: a check, a lock, a clean-up, and sometimes a drill.
 ///
 /// It is recorded apart from the check. Otherwise a person's plan would cancel that day's lock and drill.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +33,12 @@ pub struct DailyRun {
     /// When the newest backup must be read next. `None` while the cluster doesn't run.
     #[serde(default)]
     pub next_read_at: Option<Timestamp>,
+    /// Whether the snapshots of root volumes still have to be cleaned up: the cluster is parked, or AWS has failed.
+    #[serde(default)]
+    pub awaits_clean_up: bool,
+    /// How many of those were deleted when, for the weekly report.
+    #[serde(default)]
+    pub deleted_snapshots: Vec<(Timestamp, usize)>,
 }
 
 /// A lock of 90 days on the last good snapshot before a loss.

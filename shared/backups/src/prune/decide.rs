@@ -18,7 +18,7 @@ use serde::Serialize;
 /// It takes longer than this to delete a cluster and create it again.
 const SAME_CLUSTER_WITHIN: SignedDuration = SignedDuration::from_mins(5);
 
-/// What the person has asked for.
+/// What the person has asked for. The daily run asks for nothing special.
 pub struct Request {
     pub cluster: ClusterName,
     pub now: Timestamp,
