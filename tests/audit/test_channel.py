@@ -177,3 +177,21 @@ def test_a_volume_whose_snapshots_would_have_too_many_tags(aws, stack, number, f
     assert ("would need 51 tags" not in aws.command("audit").stdout) == fits
     aws.advance(hours=24)
     assert any(snapshot.volume_id == volume for snapshot in aws.ec2.snapshots.values()) == fits
+
+
+def test_a_root_volume_with_too_many_tags(aws, stack):
+    [node] = stack.add_cluster().control_plane_nodes
+    root = aws.ec2.get_instance(node).block_device_mapping["/dev/xvda"].volume_id
+    aws.ec2.tags[root] |= {f"tag-{index}": "x" for index in range(50 - len(aws.ec2.tags[root]))}
+    assert "would need 52 tags" in aws.command("audit").stdout
+
+
+def test_a_new_topic_of_the_stack_gets_a_day(aws):
+    stack = Stack(aws, EXISTING_TOPIC_ARN=aws.default_settings()["ALERT_TOPIC_ARN"])
+    stack.add_cluster()
+    aws.invoke("audit", CHANGES)
+    aws.advance(days=2)
+    del aws.settings["EXISTING_TOPIC_ARN"]
+    aws.unconfirmed_addresses = {"team@mycompany.tld"}
+    aws.invoke("audit", CHANGES)
+    assert channel_findings(aws) == ["warning"]

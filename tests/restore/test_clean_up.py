@@ -159,3 +159,41 @@ def test_60_days_with_the_defaults(aws):
     report = aws.messages[-1]["message"]
     assert "Daily runs: 7 of 7" in report and "Deleted: 31 root snapshots" in report, report
     assert aws.invoke("audit", SCHEDULED_EVENT)["text"].startswith("OK")
+
+
+def test_a_retention_that_somebody_has_lowered_deletes_nothing(aws):
+    stack, _, root = after_rolling_update(aws)
+    aws.settings["RETAIN_COUNT"] = "14"
+    stack.run(minutes=15, only=("restore",))
+    assert len(snapshots_of(aws, root)) == 2
+
+
+def test_a_snapshot_that_cannot_be_deleted_holds_up_no_other_and_is_reported(aws):
+    stack, _, root = after_rolling_update(aws, WEEKLY_REPORT="true")
+    aws.fail("ec2", "DeleteSnapshot", code="InvalidSnapshot.InUse", status=400)
+    stack.run(minutes=15, only=("restore",))
+    aws.invoke("audit", SCHEDULED_EVENT)  # It is Friday, and Monday's report is missing.
+    assert len(snapshots_of(aws, root)) == 1
+    assert "Deleted: 1 root snapshot\nNot deleted, because ec2:DeleteSnapshot" in aws.messages[-1]["message"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["accept", "restore"])
+def test_the_keys_of_a_cluster_that_was_deleted_and_created_again_stay(aws, then):
+    stack = Stack(aws, RETAIN_COUNT="3", HOURLY_RETAIN_COUNT="0")
+    cluster = stack.add_cluster()
+    root = root_of(aws, cluster.control_plane_nodes[0])
+    aws.advance(days=1)
+    stack.run(minutes=15)
+    [backup] = snapshots_of(aws, cluster.volumes["main/a"])
+    stack.delete(cluster)
+    stack.create(cluster)
+    if then == "accept":
+        aws.boto("ec2").lock_snapshot(SnapshotId=backup, LockMode="governance", LockDuration=90)
+        aws.settings["STATE_STORE"] = "none"
+        assert aws.command("backup", cluster.name).returncode == 0
+    options = ["--backup", backup] if then == "restore" else []
+    assert aws.command(then, cluster.name, *options, "--yes").returncode == 0
+    aws.advance(days=6)
+    stack.run(minutes=15, only=("restore",))
+    assert len(snapshots_of(aws, root)) == 1

@@ -92,7 +92,8 @@ impl Sender<'_> {
         }
         // Without its record, the report comes with each daily audit on Monday.
         let mut record: Record<Timestamp> = self.records().read(REPORT).await.unwrap_or_default();
-        if weekly::is_due(record.latest().copied(), context.now) {
+        let (last, first_audit_at) = (record.latest().copied(), context.account.memory.of(&None).first_audit_at);
+        if [last, last.or(first_audit_at)].into_iter().any(|since| weekly::is_due(since, context.now)) {
             self.publish(weekly::report(context, audit, self.invocation), audit).await?;
             (record.key, record.entries) = (REPORT.to_owned(), vec![context.now]);
             drop(self.records().save(&mut record).await);
@@ -145,6 +146,8 @@ impl Sender<'_> {
         let of_account = all.entry(None).or_default();
         of_account.with_incident = with_incident;
         of_account.first_audit_at = memory.of(&None).first_audit_at.or(Some(context.now));
+        let own_topic_since = memory.of(&None).own_topic_since.unwrap_or(context.now);
+        of_account.own_topic_since = context.settings.has_own_topic.then_some(own_topic_since);
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
         for alert in text::last_alerts(audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;

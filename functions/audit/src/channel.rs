@@ -101,6 +101,6 @@ pub fn subscriber_missing(context: &Context) -> Option<Finding> {
             );
         }
     };
-    let is_new = account.memory.of(&None).first_audit_at.is_none_or(|at| context.now < at + CONFIRMED_WITHIN);
+    let is_new = account.memory.of(&None).own_topic_since.is_none_or(|at| context.now < at + CONFIRMED_WITHIN);
     Some(if is_new { Finding::warning } else { Finding::critical }(Kind::SubscriberMissing, message, next_step))
 }

@@ -39,6 +39,9 @@ pub struct Notes {
     /// For the account: the time of the first audit, which follows the deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_audit_at: Option<Timestamp>,
+    /// For the account: the first of the audits in a row for which the stack had a topic of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own_topic_since: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_incidents: Vec<Past>,
     /// Whether format 1 had an open `snapshot_missing`. It had no deadlines.

@@ -118,6 +118,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         );
         findings.extend(found.map(|finding| finding.of_volume(volume)));
     }
+    findings.extend(volumes::root_volumes_with_too_many_tags(context));
     for cluster in context.clusters.values() {
         let found = chain!(
             sight::blind(context, &Some(cluster.name.clone())),

@@ -83,7 +83,9 @@ fn of_cluster(context: &Context, cluster: &AuditedCluster, summary: &ClusterSumm
         format!("{} at {} ({end})", restore.id(), utc(restore.started_at))
     });
     let restores = described.chain(other.map(|at| format!("one without the stack at {}", utc(at)))).collect_vec();
-    let deleted = cluster.records.and_then(|records| records.daily_run.latest()).into_iter();
+    let run = cluster.records.and_then(|records| records.daily_run.latest());
+    let failure = run.and_then(|run| run.clean_up_failure.as_ref()).map(|why| format!("Not deleted, because {why}"));
+    let deleted = run.into_iter();
     let deleted =
         deleted.flat_map(|run| &run.deleted_snapshots).filter(|(at, _)| is_of_week(*at)).map(|(_, n)| n).sum();
     let or_none = |text: Option<String>| text.unwrap_or("none".to_owned());
@@ -98,7 +100,7 @@ fn of_cluster(context: &Context, cluster: &AuditedCluster, summary: &ClusterSumm
     ];
     let clean_up =
         context.settings.deletes_root_snapshots.then(|| format!("Deleted: {}", count(deleted, "root snapshot")));
-    chain!(lines, clean_up).join("\n")
+    chain!(lines, clean_up, failure).join("\n")
 }
 
 fn incidents(context: &Context, subject: &Subject) -> Option<String> {

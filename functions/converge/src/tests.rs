@@ -460,6 +460,8 @@ fn without_consent_the_plan_says_how_to_continue() {
 
     When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
+    When converge manages the policy, a stack will also begin to delete its snapshots of control-plane root volumes that no longer exist, once they are past the retention of their schedule. That includes those that exist today, and no snapshot of etcd. The stack's parameter DeleteRootSnapshots changes this.
+
     This waits for your consent:
     - converge adopts resources that existed before it. If Terraform manages them, first remove them from its state. From then on, converge corrects them every hour, and only DLM can use the role.
     More: etcd-backup explain migrate-from-terraform

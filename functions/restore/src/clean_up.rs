@@ -13,6 +13,7 @@ use etcd_backup_core::cluster::Snapshot;
 use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME, OURS};
 use etcd_backup_core::ids::{ClusterName, SnapshotId};
 use etcd_backup_core::restore::Problem;
+use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 
 use crate::context::Context;
@@ -27,7 +28,7 @@ pub async fn root_snapshots(context: Context<'_>, cluster: &ClusterName, deleted
         return Err(error.into());
     }
     let (leftovers, now) = (Leftovers::read(&catalog).await?, Timestamp::now());
-    let expired = expired_roots(&leftovers, cluster, now);
+    let expired = expired_roots(&leftovers, cluster, context.settings, now);
     if expired.is_empty() || catalog.backups.is_accepted_unreadable() {
         return Ok(());
     }
@@ -40,20 +41,32 @@ pub async fn root_snapshots(context: Context<'_>, cluster: &ClusterName, deleted
         picked => picked?.0,
     };
     let request = Request { cluster: cluster.clone(), now, before: None, is_deleted: false };
+    let mut refusal = None;
     for item in leftovers.judge(&mut catalog, &request, &recorded, Some(&chosen)).await?.unwrap_or_default() {
         if let (Resource::Snapshot(id), PruneReason::Orphaned) = (&item.id, item.reason)
             && expired.contains(id)
         {
-            ec2::delete_snapshot(context.aws, id).await?;
-            tracing::info!(snapshot = %id, "root snapshot deleted");
-            *deleted += 1;
+            match ec2::delete_snapshot(context.aws, id).await {
+                Ok(()) => {
+                    tracing::info!(snapshot = %id, "root snapshot deleted");
+                    *deleted += 1;
+                }
+                Err(error) if error.is_transient => return Err(error.into()),
+                // For example, an image is based on it. The others can still go.
+                Err(error) => refusal = Some(error),
+            }
         }
     }
-    Ok(())
+    refusal.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// The snapshots that the managed policy has taken of root volumes which are gone, and that are past their retention.
-fn expired_roots<'a>(leftovers: &'a Leftovers, cluster: &ClusterName, now: Timestamp) -> HashSet<&'a SnapshotId> {
+fn expired_roots<'a>(
+    leftovers: &'a Leftovers,
+    cluster: &ClusterName,
+    settings: &Settings,
+    now: Timestamp,
+) -> HashSet<&'a SnapshotId> {
     let Leftovers { policies, snapshots, volumes, .. } = leftovers;
     if !policies.ours.first().is_some_and(Policy::is_adopted) {
         return HashSet::new();
@@ -64,7 +77,11 @@ fn expired_roots<'a>(leftovers: &'a Leftovers, cluster: &ClusterName, now: Times
     let expired = policies.orphans(snapshots, |_| None).into_iter().filter(|(one, orphan)| {
         // `prune` keeps the keys of an earlier cluster when it judges its etcd snapshots, which may be a little later.
         let age = now.duration_since(one.started) - TAKEN_TOGETHER;
-        policies.is_of_present_policy(one) && !spared.contains(&one.volume_id) && age > orphan.retention
+        // Somebody may have lowered the policy's retention, or converge hasn't raised it yet.
+        let wanted = settings.schedules().find(|schedule| schedule.has_taken(one));
+        let retention =
+            wanted.map(|wanted| wanted.interval() * wanted.retain_count).unwrap_or_default().max(orphan.retention);
+        policies.is_of_present_policy(one) && !spared.contains(&one.volume_id) && age > retention
     });
     expired.map(|(snapshot, _)| &snapshot.id).collect()
 }

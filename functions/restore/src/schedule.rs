@@ -376,7 +376,9 @@ async fn clean_up(context: Context<'_>, cluster: &ClusterName, run: &mut DailyRu
     // Other clusters wait. A later review goes on with the rest.
     let outcome = timeout(context.time_left() / 5, work).await;
     run.awaits_clean_up = outcome.as_ref().map_or(true, |done| done.as_ref().is_err_and(|it| it.outage().is_some()));
-    log_failure(outcome.unwrap_or(Ok(())));
+    let problem = outcome.ok().and_then(Result::err);
+    run.clean_up_failure =
+        problem.map(|it| it.text(&Event::new(Action::Check, cluster), context.shell).beginning().into());
     let now = Timestamp::now();
     run.deleted_snapshots.retain(|(at, _)| now < *at + WEEK);
     run.deleted_snapshots.extend((deleted > 0).then_some((now, deleted)));

@@ -77,6 +77,7 @@ impl Leftovers {
                 snapshots: &self.snapshots,
                 locks: &self.locks,
                 promised: &recorded.promised,
+                keys_written_at: catalog.state_store.keys_written_at,
             };
             match decide(request, &facts) {
                 Decision::Read(backup) => drop(catalog.metadata(&backup).await?),

@@ -23,10 +23,11 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
     else {
         return Vec::new();
     };
-    // While its schedule and its volume are in use, a snapshot is only an orphan if it is past the retention.
+    // While its schedule exists and its volume is targeted, a snapshot is only an orphan if it is past the retention.
+    let targeted = cluster.etcd.volumes.values().flatten().filter(|volume| policy.targets(&volume.tags));
     let schedules = context.settings.schedules().filter(|schedule| policy.schedule(schedule).is_some());
     let mut findings = Vec::new();
-    for (schedule, volume) in iproduct!(schedules, cluster.etcd.volumes.values().flatten()) {
+    for (schedule, volume) in iproduct!(schedules, targeted) {
         let orphans = context.orphans.get(&volume.id).into_iter().flatten().map(|(snapshot, _)| snapshot);
         let overdue = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
         let unlocked = overdue.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();

@@ -2,7 +2,7 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{
-    DLM_MANAGED, ETCD, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags, owner,
+    DLM_MANAGED, ETCD, INSTANCE_GROUP, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags, cluster_of, owner,
 };
 use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
@@ -193,6 +193,17 @@ pub fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
     );
     let next_step = advice!("Remove {} of your own from the volume, or from TagsToAdd.", count(excess, "tag"));
     Some(Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(Cause::TagLimit))
+}
+
+/// One finding for each cluster, because each rolling update brings other root volumes with the same tags.
+pub fn root_volumes_with_too_many_tags(context: &Context) -> Vec<Finding> {
+    let is_of_node = |volume: &&Volume| volume.tags.contains_key(INSTANCE_GROUP) && owner(&volume.tags).is_none();
+    let targeted = context.account.volumes.iter().filter(|volume| context.settings.targets(&volume.tags));
+    let findings = targeted.filter(is_of_node).filter_map(|volume| {
+        let name = cluster_of(&volume.tags).filter(|name| context.clusters.contains_key(name))?;
+        Some(too_many_tags(context, volume)?.of_cluster(&name))
+    });
+    findings.unique_by(|finding| finding.cluster.clone()).collect()
 }
 
 /// These findings have no cluster, because one volume stops the snapshots of all clusters.

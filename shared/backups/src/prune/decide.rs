@@ -51,6 +51,8 @@ pub struct Facts<'a> {
     pub locks: &'a Locks,
     /// The snapshots that the audit would miss.
     pub promised: &'a BTreeSet<SnapshotId>,
+    /// When the oldest private key in the state store was written.
+    pub keys_written_at: Option<Timestamp>,
 }
 
 pub enum Decision {
@@ -165,6 +167,13 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     for last in last_of_other_clusters(&going, present) {
         keep(&mut items, PruneReason::OtherCluster, resource(&last).into_iter().chain(root_at(last.at, facts)));
     }
+    // The last backup of an earlier cluster may stay for another reason, such as its lock.
+    let staying = last_of_other_clusters(facts.backups, present);
+    keep(&mut items, PruneReason::OtherCluster, staying.iter().filter_map(|last| root_at(last.at, facts)));
+    // A cluster that was deleted, created again and restored has its old data, but may have new keys.
+    let with_old_keys =
+        roots(facts).filter(|one| Some(one.started) < facts.keys_written_at).max_by_key(|one| one.started);
+    keep(&mut items, PruneReason::OtherCluster, with_old_keys.map(|one| Resource::Snapshot(one.id.clone())));
     keep(&mut items, PruneReason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
     Decision::Prune(items)
 }
@@ -279,13 +288,20 @@ fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Op
 ///
 /// After `kops delete cluster`, it may have the only copy of them.
 fn root_at(at: Timestamp, facts: &Facts) -> Option<Resource> {
-    let has_keys =
-        |one: &&Snapshot| one.is_of_root() && one.state == SnapshotState::Completed && facts.policies.owns(one);
-    let nearest = facts.snapshots.iter().filter(has_keys).min_by_key(|one| {
+    let nearest = roots(facts).min_by_key(|one| {
         let later_by = one.started.duration_since(at);
         (later_by > SAME_CLUSTER_WITHIN, later_by.abs(), &one.id)
     })?;
     Some(Resource::Snapshot(nearest.id.clone()))
+}
+
+/// The snapshots of root volumes that can be used.
+fn roots<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Snapshot> {
+    let policies = facts.policies;
+    facts
+        .snapshots
+        .iter()
+        .filter(move |one| one.is_of_root() && one.state == SnapshotState::Completed && policies.owns(one))
 }
 
 /// The next backup to read until the last good one of each Kubernetes cluster on each volume is known.

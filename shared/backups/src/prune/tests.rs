@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule};
+use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{Policies, Policy};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
 use etcd_backup_core::cluster::tags::{DLM_SCHEDULE, Tags};
@@ -65,6 +65,7 @@ fn contents(letter: char, at: Timestamp) -> Verification {
 impl World {
     fn new() -> Self {
         let daily = Schedule::builder().name(SCHEDULE_NAME).create_rule(CreateRule::builder().interval(24).build());
+        let target = Tag::builder().key("k8s.io/role/master").value("1");
         let policy = Policy {
             id: "ours".to_owned(),
             description: String::new(),
@@ -74,7 +75,7 @@ impl World {
             modified: NOW,
             role_arn: String::new(),
             tags: Tags::new(),
-            details: PolicyDetails::builder().schedules(daily.build()).build(),
+            details: PolicyDetails::builder().target_tags(target.build()).schedules(daily.build()).build(),
         };
         let mut world = Self {
             request: Request { cluster: "k8s".into(), now: NOW, before: None, is_deleted: false },
@@ -220,6 +221,7 @@ impl World {
                 snapshots: &self.snapshots,
                 locks: &self.locks,
                 promised: &Default::default(),
+                keys_written_at: None,
             };
             match decide(&self.request, &facts) {
                 Decision::Read(backup) => next = Some(backup),
@@ -269,8 +271,9 @@ fn only_old_snapshots_by_our_policy_of_volumes_that_are_gone_are_deleted() {
         (|it| it.orphan().set(|it| it.policies.ours.clear()), "orphan:NotOurs"),
         (|it| it.orphan().snapshot("last", "gone", 15, DLM), "orphan last"),
         (|it| it.orphan().snapshot("last", "gone", 14, DLM), "orphan last:Retained"),
-        // The volume exists, whatever its tags are.
-        (|it| it.orphan().volume("gone", 99, ""), "orphan:InUse"),
+        // The volume exists. DLM abandons its snapshots if it is no longer targeted.
+        (|it| it.orphan().volume("gone", 99, "k8s.io/role/master=1"), "orphan:InUse"),
+        (|it| it.orphan().volume("gone", 99, ""), "orphan"),
         (|it| it.snapshot("old", "live", 19, DLM), "old:InUse"),
         (|it| it.snapshot("manual", "gone", 21, MEMBER), "manual:NotOurs"),
         (|it| it.snapshot("manual", "gone", 21, MEMBER).set(|it| it.policies.ours.clear()), "manual:NotOurs"),
@@ -342,13 +345,17 @@ fn the_newest_snapshot_of_a_root_volume_stays() {
 
 #[test]
 fn what_a_restore_has_left_goes_together() {
-    const IN_USE: &str = "written old:InUse dlm:InUse rollback:InUse";
+    // The policy doesn't target the old volume, so DLM has abandoned its snapshot.
+    const IN_USE: &str = "written old:InUse dlm rollback:InUse";
     check(&[
         (|it| it.restored(), "written dlm rollback old"),
         (|it| it.restored().lock("rollback"), "written dlm rollback:Locked old"),
         (|it| it.restored().older_than(20), "old:Recent dlm rollback:Recent written:Recent"),
         (|it| it.restored().attach(), IN_USE),
         // Somebody has gone back by hand.
+        (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags(MEMBER))), {
+            "written old:InUse dlm:InUse rollback:InUse"
+        }),
         (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("k8s.io/etcd/main=broken"))), IN_USE),
         (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("Name=a.etcd-main.k8s"))), IN_USE),
         (|it| it.restored().set(|it| it.volumes[1].tags.extend(tags("KubernetesCluster=dev"))), IN_USE),

@@ -36,6 +36,9 @@ pub struct DailyRun {
     /// Whether the snapshots of root volumes still have to be cleaned up: the cluster is parked, or AWS has failed.
     #[serde(default)]
     pub awaits_clean_up: bool,
+    /// Why the last clean-up has left some.
+    #[serde(default)]
+    pub clean_up_failure: Option<String>,
     /// How many of those were deleted when, for the weekly report.
     #[serde(default)]
     pub deleted_snapshots: Vec<(Timestamp, usize)>,
