@@ -89,7 +89,7 @@ def hourly_read(aws: Aws) -> None:
         image = large_database.volume(Path(directory), size_bytes)
         for store in ("s3://my-kops-state", "none"):
             aws.reset()
-            cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
+            cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), volume=FULL_SIZE)
             cluster.write_control_files("my-kops-state")
             aws.settings |= {"STATE_STORE": store, "DRILL_INTERVAL_DAYS": "0"}
             cluster.back_up()

@@ -461,12 +461,12 @@ def test_commands(aws):
 
 def test_events(aws):
     def short(value):
-        """Only the first item of each list, and the beginning of each text."""
+        """Only the first item of each list, without long texts and those that are for the command."""
         if isinstance(value, dict):
             return {key: short(item) for key, item in value.items()}
         if isinstance(value, list):
             return [short(item) for item in value[:1]]
-        return "…" if isinstance(value, str) and len(value) > 50 else value
+        return "…" if isinstance(value, str) and (len(value) > 50 or value.startswith("{")) else value
 
     def fields(value):
         if isinstance(value, list):
