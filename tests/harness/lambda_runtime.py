@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import resource
 import signal
 import subprocess
 import tempfile
@@ -23,6 +24,8 @@ from harness.emulated_aws.server import Request
 from harness.offers import faults_of_alert, faults_of_response
 
 ROOT = Path(__file__).parents[2]
+# Lambda's quota: https://docs.aws.amazon.com/lambda/latest/dg/gettingstarted-limits.html
+FILE_DESCRIPTORS = 1024
 _numbers = itertools.count(1)
 
 
@@ -150,6 +153,7 @@ class Function(Process):
         self._listener = aws.server.listen(self._serve)
         self._log = tempfile.TemporaryFile()
         self._start([binary(program)], self._environment(), subprocess.DEVNULL, self._log, self._log)
+        resource.prlimit(self._process.pid, resource.RLIMIT_NOFILE, (FILE_DESCRIPTORS, FILE_DESCRIPTORS))
 
     def _environment(self) -> dict[str, str]:
         host, port = self._listener.getsockname()

@@ -19,10 +19,10 @@ use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_records::{Records, RecordsError, Remembered};
-use futures::future::join_all;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::bounded::each;
 use crate::channel::Channel;
 use crate::memory::Memory;
 use crate::replica::Replica;
@@ -164,12 +164,12 @@ impl Account {
         let incomplete =
             clusters.iter().filter(|(_, listed)| has_volumes && listed.lacks_volume()).map(|(name, _)| name);
         let (state_stores, control_planes) = tokio::join!(
-            join_all(
+            each(
                 clusters
                     .keys()
                     .map(async |name| (name.clone(), state_store::read_with_specs(aws, settings, name).await))
             ),
-            join_all(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
+            each(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
         );
         account.state_stores = state_stores.into_iter().collect();
         account.control_planes = control_planes.into_iter().collect();
@@ -184,7 +184,7 @@ impl Account {
                 replicas.iter().find(|(of, _)| store.found_in.first().is_none_or(|found| found == *of))?;
             Some((name.clone(), Replica::read(aws, replica, name, store, now).await))
         });
-        account.replicas = join_all(read).await.into_iter().flatten().collect();
+        account.replicas = each(read).await.into_iter().flatten().collect();
         account.channel = Channel::read(aws, settings).await;
         Ok(account)
     }

@@ -5,6 +5,7 @@
 
 mod account;
 mod alerts;
+mod bounded;
 mod calendar;
 mod cause;
 mod changes;

@@ -10,14 +10,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::bounded::CLUSTERS_AT_ONCE;
 use crate::changes::History;
 use crate::deadline::Deadline;
 use crate::format_1;
 use crate::sight::Sight;
 use crate::weekly::Past;
-
-/// How many records are read or written at the same time.
-const AT_ONCE: usize = 16;
 
 /// A cluster, or `None` for the account.
 pub type Subject = Option<ClusterName>;
@@ -75,7 +73,7 @@ impl Memory {
         names: Vec<ClusterName>,
     ) -> Result<BTreeMap<ClusterName, Record<Notes>>, RecordsError> {
         let read = |name: ClusterName| async move { Ok((name.clone(), records.alerts(Some(&name)).await?)) };
-        stream::iter(names).map(read).buffered(AT_ONCE).try_collect().await
+        stream::iter(names).map(read).buffered(CLUSTERS_AT_ONCE).try_collect().await
     }
 
     /// Reads the record of the account.
@@ -138,7 +136,7 @@ impl Memory {
             Some((subject, records.save(&mut record).await.err()?))
         };
         let of_account = all.remove_entry(&None);
-        let results: Vec<_> = stream::iter(all).map(save).buffer_unordered(AT_ONCE).collect().await;
+        let results: Vec<_> = stream::iter(all).map(save).buffer_unordered(CLUSTERS_AT_ONCE).collect().await;
         let mut failures = Vec::from_iter(results.into_iter().flatten());
         // Until each cluster has its own record, only format 1 knows its incident.
         if let Some(of_account) = of_account.filter(|_| failures.is_empty() || !self.is_converted) {

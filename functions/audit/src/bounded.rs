@@ -1,0 +1,12 @@
+//! Works on many clusters within Lambda's limit of 1,024 file descriptors.
+
+use futures::{StreamExt, stream};
+
+/// Each cluster needs a few connections at a time. Without one for SNS, the audit could tell nobody.
+/// Test: `test_a_loss_in_500_clusters_is_told_without_running_out_of_file_descriptors`.
+pub const CLUSTERS_AT_ONCE: usize = 32;
+
+/// Awaits the work for each cluster. The results are in the same order.
+pub async fn each<Work: Future>(work: impl IntoIterator<Item = Work>) -> Vec<Work::Output> {
+    stream::iter(work).buffered(CLUSTERS_AT_ONCE).collect().await
+}
