@@ -53,3 +53,17 @@ def test_a_plan_takes_no_longer_because_of_the_snapshots_of_pods(aws):
     began = aws.now
     plan(aws, cluster)
     assert aws.now - began < timedelta(seconds=10)
+
+
+def test_a_plan_receives_no_volume_of_another_cluster(aws):
+    cluster = small_cluster(aws)
+
+    def received():
+        aws.calls.clear()
+        aws.invoke("restore", {"cluster": cluster.name, "action": "plan"})
+        return max(call.listed for call in calls_of(aws, "DescribeVolumes"))
+
+    alone = received()
+    for number in range(alone + 1):
+        small_cluster(aws, name=f"k{number}.mycompany.tld")
+    assert received() == alone

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter};
 use aws_sdk_ec2::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
 use aws_sdk_ec2::types::{ImageState, InstanceAttributeName, InstanceStateName};
-use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER, owner};
-use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume};
+use etcd_backup_core::cluster::tags::{CLUSTER, NAME, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER, owner};
+use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
 
@@ -53,10 +53,11 @@ async fn read_with(
 
 /// The volumes that have a tag of a cluster, and the etcd volumes that only have the `Name` of one of its members.
 pub async fn volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Volume>, AwsError> {
-    let any_etcd_tag = has_tag_key([format!("{ETCD}*").as_str()]);
+    // A name may end with a space.
+    let named_as_member = has_tag(NAME, &format!("*.etcd-*.{cluster}*"));
     let (mut volumes, mut others) =
-        tokio::try_join!(ec2::cluster_volumes(aws, cluster), ec2::volumes(aws, any_etcd_tag))?;
-    others.retain(|other| owner(&other.tags).is_some_and(|(owner, _)| owner == *cluster));
+        tokio::try_join!(ec2::cluster_volumes(aws, cluster), ec2::volumes(aws, named_as_member))?;
+    others.retain(|other| has_etcd_tag(&other.tags) && owner(&other.tags).is_some_and(|(owner, _)| owner == *cluster));
     others.retain(|other| volumes.iter().all(|volume| volume.id != other.id));
     volumes.append(&mut others);
     Ok(volumes)
