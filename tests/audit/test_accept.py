@@ -614,7 +614,8 @@ def test_records_expire_90_days_after_their_cluster_is_gone(aws):
         aws.advance(days=days)
         aws.invoke("restore", SCHEDULED_EVENT)
         items = aws.boto("dynamodb").scan(TableName="restores")["Items"]
-        return {item["cluster"]["S"].partition("/")[0] for item in items}
+        # The keys of the account's own records begin with the slash.
+        return {item["cluster"]["S"].partition("/")[0] for item in items} - {""}
 
     assert clusters_after(89) == {NAME, parked.name}
     assert clusters_after(2) == {parked.name} and "expired" in aws.logs("restore")

@@ -127,7 +127,7 @@ def test_a_change_of_the_policy_does_not_resolve_lost_snapshots(aws, stack, clus
         aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
     assert stack.run(minutes=30) == [f"WARNING: retention wrong for {NAME}"]
     aws.settings["RETAIN_COUNT"] = "20"
-    assert stack.run(minutes=75) == ["WARNING: etcd backup settings were changed"]
+    assert stack.run(minutes=75) == ["New parameters of the etcd backups were applied"]
     assert "lacks the snapshots of 1 of the last 3 daily runs" in stack.text
 
 

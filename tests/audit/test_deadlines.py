@@ -88,7 +88,7 @@ def test_a_later_start_time_resolves_nothing_beside_another_finding(aws):
     aws.advance(minutes=20)
     aws.settings["START_TIME"] = "12:00"
     stack.working.append(cluster)
-    assert pages(stack.run(hours=2)) == []
+    assert pages(stack.run(hours=2)) == ["New parameters of the etcd backups were applied"]
     aws.dlm_misses_runs = False
     assert pages(stack.run(hours=2)) == [f"RESOLVED: 2 findings for {NAME}"]
 

@@ -186,6 +186,7 @@ def leave_snapshots(aws, cluster, number):
 
 
 def test_many_leftovers_warn_once_and_never_beside_a_loss_until_they_are_pruned(aws, stack):
+    aws.settings["DELETE_ROOT_SNAPSHOTS"] = "false"
     cluster = stack.add_cluster()
     leave_snapshots(aws, cluster, 1_001)
     assert stack.run(minutes=45) == ["WARNING: retention wrong for k8s.mycompany.tld"]
