@@ -435,3 +435,15 @@ def test_another_key_helps_if_that_of_the_old_volumes_is_gone(aws):
     assert answer["stage"] == "done"
     assert_runs_on(aws, cluster, volumes_of(answer))
     assert_all_is_encrypted(aws, key["Arn"])
+
+
+def test_a_volume_that_is_still_listed_after_its_deletion_is_no_missing_permission(aws, restore_rules):
+    cluster = small_cluster(aws)
+    aws.advance(minutes=1)
+    aws.reads_lag_seconds = 8
+    # The emulation remembers the state of each call.
+    aws.invoke("restore", {"action": "list"})
+    cluster.lose_volumes()
+    answer = aws.plan_and_restore({"cluster": cluster.name})
+    assert answer["stage"] == "done"
+    assert_runs_on(aws, cluster, volumes_of(answer))

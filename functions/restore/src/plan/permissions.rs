@@ -1,19 +1,23 @@
 //! Asks AWS whether it would let a restore do what a plan says. What can't be asked without doing it, a drill finds.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use etcd_backup_aws::ebs::Ebs;
 use etcd_backup_aws::{Aws, ec2, kms};
 use etcd_backup_core::cluster::tags::{NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER, UNUSED, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::ids::{BackupId, MemberKey, VolumeId};
 use etcd_backup_core::restore::{NewVolume, Plan, Problem, Replacement, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use futures::future::try_join_all;
 
 use super::situation::Situation;
 use crate::tags;
+
+/// EC2 may still list a volume for some seconds after its deletion (an estimate).
+const LISTED_AFTER_DELETION: Duration = Duration::from_secs(10);
 
 /// Checks that EC2 would create the new volumes with their tags, and that the tags by which control-plane nodes find
 /// volumes may be moved. The plan gets a warning about the tags that it drops, or must keep.
@@ -38,10 +42,20 @@ pub async fn check_volumes(aws: &Aws, plan: &mut Plan, situation: &Situation<'_>
         let present = situation.inventory.volume(id).into_iter().flat_map(|old| old.tags.keys());
         let mut deleted = vec![NAME, RESTORE, RESTORE_MEMBER, UNUSED, WRITTEN_FOR];
         deleted.extend(present.map(String::as_str).filter(|key| settings.is_service_tag(key)));
-        ec2::may_change_tags(aws, id, &deleted, &added).await
+        match ec2::may_change_tags(aws, id, &deleted, &added).await {
+            // The plan is made again, without this volume.
+            Err(error) if is_gone(aws, id).await => Err(AwsError { is_transient: true, ..error }),
+            answer => answer,
+        }
     });
     try_join_all(Vec::from_iter(dry_runs)).await?;
     Ok(())
+}
+
+/// IAM refuses a deleted volume, because it sees no tags. That says nothing about the permissions.
+async fn is_gone(aws: &Aws, id: &VolumeId) -> bool {
+    tokio::time::sleep(LISTED_AFTER_DELETION).await;
+    ec2::volumes_by_id(aws, &[id].into()).await.is_ok_and(|found| found.is_empty())
 }
 
 /// Gives the dropped tags to a member's new volume, or to the snapshot for its rollback, if EC2 refuses it without them.
