@@ -31,7 +31,7 @@ picture: ## Draw the README's picture, docs/restore.svg, from the output of a re
 demo playground picture: .venv/installed
 	@echo "Building the programs. The first build takes some minutes, because it compiles AWS's SDKs."
 	@cargo build --locked
-	@PYTHONPATH=tests $(PYTHON) tests/demo/$@.py
+	@PYTHONPATH=tests $(PYTHON) tools/demo/$@.py
 
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'
@@ -46,11 +46,11 @@ test test-all: .venv/installed .venv-sam/installed
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part
 	cargo build --locked --release
-	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tests/bench/bench.py $(ONLY)
+	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tools/bench/bench.py $(ONLY)
 
 .PHONY: acceptance
 acceptance: .venv/installed ## Destroy and restore a throwaway cluster in a real account; needs CLUSTER=name ACCOUNT=id
-	@$(PYTHON) tests/acceptance/acceptance.py "$${CLUSTER-}" "$${ACCOUNT-}"
+	@$(PYTHON) tools/acceptance/acceptance.py "$${CLUSTER-}" "$${ACCOUNT-}"
 
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed .venv-checkov/installed ## Check format, Rust and Python code, the template, and links in the documentation

@@ -1,5 +1,6 @@
 """The fixtures of all tests. README.md describes how to write a test."""
 
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -7,8 +8,11 @@ import pytest
 from harness.aws import Aws
 from harness.cases import SLOW_FIXTURES, USUAL_CASES
 from harness.invariants import RestoreRules
+from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.stack import Stack
+
+sys.path += [str(ROOT / "tools" / name) for name in ("acceptance", "demo")]
 
 
 def pytest_configure(config: pytest.Config) -> None:

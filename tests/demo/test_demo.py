@@ -16,7 +16,7 @@ from scene import wrapped
 
 
 def run(script: str, typed: str = "", **variables: str) -> str:
-    line = [sys.executable, ROOT / "tests/demo" / script]
+    line = [sys.executable, ROOT / "tools/demo" / script]
     variables["PYTHONPATH"] = str(ROOT / "tests")
     done = subprocess.run(
         line, input=typed, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
