@@ -243,11 +243,11 @@ def test_a_mark_for_deletion_can_be_removed_after_a_restore(aws, stack):
     assert audit(aws).startswith("OK")
 
 
-def test_another_audit_ends_the_false_denial_for_volumes_that_vanished_during_a_check(aws, stack):
+def test_volumes_that_vanish_during_a_check_are_a_loss_and_no_denial(aws, stack):
     cluster = stack.add_cluster()
     when_first(aws, "DescribeImages", cluster.lose_volumes)
-    assert "not authorized" in audit(aws)
-    assert "not authorized" not in audit(aws)
+    text = audit(aws)
+    assert text.startswith("CRITICAL: volume missing") and "not authorized" not in text
 
 
 def test_the_question_replaces_a_restore_that_the_stack_does_not_know(aws, stack, tmp_path):
