@@ -79,6 +79,26 @@ def test_a_topic_without_a_confirmed_subscriber_is_critical_after_a_day(aws, sta
     assert channel_findings(aws) == ["critical"] and run.returncode == 3 and "don't click it" in run.stdout
 
 
+@pytest.mark.parametrize("is_own", [True, False])
+def test_ok_needs_the_subscribers_of_the_stacks_own_topic(aws, stack, is_own):
+    aws.settings |= {} if is_own else {"EXISTING_TOPIC_ARN": aws.default_settings()["ALERT_TOPIC_ARN"]}
+    stack.add_cluster()
+    down(aws, "sns", "ListSubscriptionsByTopic", "AuthorizationError", 403)
+    assert stack.run(minutes=30) == []
+    assert stack.text.startswith("OK") != is_own
+    assert ("Whether the alerts arrive was not checked" in stack.text) == is_own
+
+
+def test_a_missing_subscriber_is_not_resolved_while_sns_hides_the_subscriptions(aws, stack):
+    stack.add_cluster()
+    unsubscribe(aws)
+    stack.run(minutes=15)
+    aws.advance(hours=24)
+    assert "CRITICAL: subscriber missing" in stack.run(minutes=45)
+    down(aws, "sns", "ListSubscriptionsByTopic", "AuthorizationError", 403)
+    assert stack.run(hours=1) == []
+
+
 def test_for_an_existing_topic_only_a_failed_message_is_evidence(aws):
     stack = Stack(aws, EXISTING_TOPIC_ARN=aws.default_settings()["ALERT_TOPIC_ARN"])
     stack.add_cluster()

@@ -28,6 +28,8 @@ pub struct Channel {
     /// `None` if that is unknown.
     pub subscribers: Option<Subscribers>,
     failures: Record<Failure>,
+    /// Why it is unknown whether the alerts arrive.
+    pub read_failure: Option<String>,
     /// Whether this audit sends no message. One that does can't tell people that messages fail.
     pub only_looks: bool,
 }
@@ -44,8 +46,10 @@ impl Channel {
         let Some(topic) = &settings.alert_topic_arn else { return Self::default() };
         let (subscribers, failures) =
             tokio::join!(sns::subscribers(aws, topic), Records::new(aws, settings).read(CHANNEL));
-        let subscribers = subscribers.filter(|found| settings.has_own_topic || *found == Subscribers::NoTopic);
-        Self { subscribers, failures: failures.unwrap_or_default(), only_looks: false }
+        let of_topic = subscribers.as_ref().err().filter(|_| settings.has_own_topic).map(ToString::to_string);
+        let read_failure = of_topic.or(failures.as_ref().err().map(ToString::to_string));
+        let subscribers = subscribers.ok().filter(|found| settings.has_own_topic || *found == Subscribers::NoTopic);
+        Self { subscribers, failures: failures.unwrap_or_default(), read_failure, only_looks: false }
     }
 
     /// A message that ends a recorded failure, for an audit that has nothing else to say.

@@ -67,7 +67,8 @@ impl<'a> Audited<'a> {
         if let Some(Cause::Blind(source)) = &key.cause {
             return !sight::is_clear(self.context, &self.name.cloned(), source);
         }
-        if account.ec2_failure().is_some() || account.groups_failure.is_some() {
+        let lacks_channel = key.kind == Kind::SubscriberMissing && account.channel.read_failure.is_some();
+        if lacks_channel || account.ec2_failure().is_some() || account.groups_failure.is_some() {
             return true;
         }
         let lacks_records = account.records_failure.is_some();

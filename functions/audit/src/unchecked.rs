@@ -27,6 +27,9 @@ const NAMED_MAX: usize = 10;
 /// The audit then doesn't say "OK".
 pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
     let mut doubts = of_account(context);
+    // If all records fail, a finding says so.
+    let of_channel = context.account.channel.read_failure.iter().filter(|_| context.account.records_failure.is_none());
+    doubts.extend(of_channel.map(|error| format!("Whether the alerts arrive was not checked, because {error}")));
     for cluster in context.clusters.values() {
         doubts.extend(of_state_store(context, cluster));
         if context.account.ec2_failure().is_none() {
@@ -100,6 +103,7 @@ pub fn has_failed_call(context: &Context) -> bool {
     sight::failures_of_lists(context).next().is_some()
         || account.dlm_failure.is_some()
         || account.absences_failure.is_some()
+        || account.channel.read_failure.is_some()
         || account.control_planes.values().any(Result::is_err)
         || context.clusters.values().any(|cluster| cluster.state_store.errors().next().is_some())
 }
@@ -157,7 +161,7 @@ pub fn notes(context: &Context) -> Vec<String> {
         // A later check or backup is of a new cluster with that name, whose deletion nobody has accepted.
         let is_accepted = cluster.records.is_some_and(|records| records.deleted_at().is_some())
             && cluster.check().is_none()
-            && cluster.backups.is_empty();
+            && cluster.backups().is_empty();
         let when = if is_accepted { "on purpose" } else { "over 4 days ago" };
         advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster").to_string()
     }));

@@ -69,11 +69,11 @@ pub async fn subscriptions(aws: &Aws, topic_arn: &str) -> Result<Option<Vec<Subs
     Ok(all.map(|all| all.into_iter().filter_map(read).collect()))
 }
 
-/// The state of a topic's best subscription. `None` if the topic can't be read.
-pub async fn subscribers(aws: &Aws, topic_arn: &str) -> Option<Subscribers> {
-    let Some(all) = subscriptions(aws, topic_arn).await.ok()? else { return Some(Subscribers::NoTopic) };
+/// The state of a topic's best subscription.
+pub async fn subscribers(aws: &Aws, topic_arn: &str) -> Result<Subscribers, AwsError> {
+    let Some(all) = subscriptions(aws, topic_arn).await? else { return Ok(Subscribers::NoTopic) };
     let states = all.iter().map(|one| if one.is_confirmed { Subscribers::Confirmed } else { Subscribers::Unconfirmed });
-    Some(states.max().unwrap_or(Subscribers::Nobody))
+    Ok(states.max().unwrap_or(Subscribers::Nobody))
 }
 
 /// Lets SNS ask an address to confirm its subscription. Returns the ARN that it has once it is confirmed.
