@@ -133,12 +133,15 @@ impl<'a> Reader<'a> {
     }
 
     pub async fn open_file(&self, path: &Path) -> Result<State, Failure> {
-        let name = path.display().to_string();
-        let path = path.to_owned();
-        let work = run_blocking(move || open_database(&path).map(Arc::new));
-        let opened = self.ui.during(&format!("Reading {name}"), None, work).await;
-        let database = opened.map_err(|error| Failure::from(error).after(format!("{name} can't be read:")))?;
-        Ok(State { database, backup: None, metadata: None, name })
+        self.ui.during(&format!("Reading {}", path.display()), None, state_in(path)).await
+    }
+
+    /// Reads two files at the same time.
+    pub async fn open_files(&self, one: &Path, other: &Path) -> Result<(State, State), Failure> {
+        let work = async { tokio::join!(state_in(one), state_in(other)) };
+        let (one, other) =
+            self.ui.during(&format!("Reading {} and {}", one.display(), other.display()), None, work).await;
+        Ok((one?, other?))
     }
 
     /// Lists the backups of a cluster.
@@ -187,6 +190,13 @@ impl<'a> Reader<'a> {
     pub fn shell(&self) -> Option<Shell> {
         self.client.get().map(Client::shell)
     }
+}
+
+async fn state_in(path: &Path) -> Result<State, Failure> {
+    let (name, path) = (path.display().to_string(), path.to_owned());
+    let opened = run_blocking(move || open_database(&path).map(Arc::new)).await;
+    let database = opened.map_err(|error| Failure::from(error).after(format!("{name} can't be read:")))?;
+    Ok(State { database, backup: None, metadata: None, name })
 }
 
 /// Opens a file, unless its objects wouldn't be found. It would look like an empty cluster.

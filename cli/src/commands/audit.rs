@@ -7,11 +7,15 @@ use clap::Args;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, CheckStatus, ClusterList, Event};
+use futures::{StreamExt, stream};
 use serde_json::json;
 
 use crate::args::cluster_name;
 use crate::client::{Client, Function};
 use crate::error::{Exit, Failure};
+
+/// A new account may only run 10 invocations at a time, and a restore must still get one.
+const CHECKS_AT_ONCE: usize = 4;
 
 #[derive(Args)]
 pub struct Arguments {
@@ -54,13 +58,19 @@ async fn check(named: &[ClusterName], client: &Client<'_>) -> Vec<(String, Failu
         }
     }
     let mut failures = Vec::new();
-    for (number, cluster) in (1..).zip(&clusters) {
-        client.ui.begin(&format!("Checking {cluster} ({number} of {})", clusters.len()));
-        let checked = client.send::<CheckStatus>(&Event::new(Action::Check, cluster)).await;
-        client.ui.end_line(false);
-        // The audit itself reports an unknown cluster.
-        if let Some(failure) = checked.err().filter(|failure| !failure.is(ErrorKind::ClusterNotFound)) {
-            failures.push((cluster.to_string(), failure));
+    let mut numbers = 1..;
+    // The first call shows whether there is a stack. Here, each check would need room on the same disk.
+    let (first, others) = clusters.split_at(clusters.len().min(1));
+    for part in [first, others] {
+        let send = async |cluster| client.send::<CheckStatus>(&Event::new(Action::Check, cluster)).await;
+        let mut checks = stream::iter(part).map(send).buffered(if client.is_local() { 1 } else { CHECKS_AT_ONCE });
+        for (cluster, number) in part.iter().zip(&mut numbers) {
+            client.ui.begin(&format!("Checking {cluster} ({number} of {})", clusters.len()));
+            let failure = checks.next().await.and_then(Result::err);
+            client.ui.end_line(false);
+            // The audit itself reports an unknown cluster.
+            let failure = failure.filter(|failure| !failure.is(ErrorKind::ClusterNotFound));
+            failures.extend(failure.map(|failure| (cluster.to_string(), failure)));
         }
     }
     failures

@@ -84,8 +84,8 @@ async fn open(arguments: &mut Arguments, reader: &Reader<'_>) -> Result<(Selecti
             };
             which.kinds = (!which.names.is_empty()).then(|| which.names.remove(0));
             let selection = which.selection();
-            let before = reader.open_file(earlier).await?;
-            Ok((selection, before, reader.open_file(&later).await?))
+            let (before, after) = reader.open_files(earlier, &later).await?;
+            Ok((selection, before, after))
         }
         (Source::Cluster(_), None, _) => wrong_usage(
             "expected a cluster with --from TIME or --from ID, or two paths with a /, for example ./before.db \

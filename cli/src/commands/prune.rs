@@ -149,7 +149,7 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
         }
         promised => promised.ok().flatten().unwrap_or_default(),
     };
-    let leftovers = Leftovers::read(&catalog).await?;
+    let leftovers = Leftovers::read(&catalog, &etcd_backup_aws::locks::all(&client.aws).await?).await?;
     let chosen = if request.is_deleted {
         Ok(None)
     } else {

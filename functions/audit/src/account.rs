@@ -6,9 +6,7 @@ use etcd_backup_aws::control_plane::{self, ControlPlane};
 use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
 use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::tags::{
-    DLM_POLICY, ETCD, Membership, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner,
-};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::error::{AwsError, Error};
@@ -17,7 +15,7 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state_store::StateStore;
+use etcd_backup_core::state_store::{BACKUP, StateStore};
 use etcd_backup_records::{Records, RecordsError, Remembered};
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
@@ -147,7 +145,8 @@ impl Account {
         now: Timestamp,
         is_present: bool,
     ) -> Result<Self, Error> {
-        let mut account = Self::list(aws, settings, now).await?;
+        let (account, channel) = tokio::join!(Self::list(aws, settings, now), Channel::read(aws, settings));
+        let mut account = Self { channel, ..account? };
         if !is_present {
             account.memory = Memory::default();
         }
@@ -164,11 +163,7 @@ impl Account {
         let incomplete =
             clusters.iter().filter(|(_, listed)| has_volumes && listed.lacks_volume()).map(|(name, _)| name);
         let (state_stores, control_planes) = tokio::join!(
-            each(
-                clusters
-                    .keys()
-                    .map(async |name| (name.clone(), state_store::read_with_specs(aws, settings, name).await))
-            ),
+            each(clusters.keys().map(async |name| (name.clone(), read_state_store(aws, settings, name, now).await))),
             each(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
         );
         account.state_stores = state_stores.into_iter().collect();
@@ -185,7 +180,6 @@ impl Account {
             Some((name.clone(), Replica::read(aws, replica, name, store, now).await))
         });
         account.replicas = each(read).await.into_iter().flatten().collect();
-        account.channel = Channel::read(aws, settings).await;
         Ok(account)
     }
 
@@ -357,12 +351,18 @@ impl Account {
     }
 }
 
+/// Outside `main`, no rule needs another backup than the newest, and the others would take much memory.
+async fn read_state_store(aws: &Aws, settings: &Settings, name: &ClusterName, now: Timestamp) -> StateStore {
+    let mut store = state_store::read_with_specs(aws, settings, name).await;
+    for other in store.backup_stores.iter_mut().filter(|one| !one.etcd_cluster.is_main()) {
+        if let Some(newest) = other.newest_backup(now).map(|backup| format!("{}{BACKUP}", backup.id)) {
+            other.files.retain(|file| !file.ends_with(BACKUP) || *file == newest);
+        }
+    }
+    store
+}
+
 /// The cluster of a volume or snapshot, even if it is no member's.
 pub fn belongs_to(tags: &Tags) -> Option<ClusterName> {
     owner(tags).map(|(cluster, _)| cluster).or_else(|| cluster_of(tags))
-}
-
-/// Whether a restore finds a snapshot by its tags.
-pub fn is_found(snapshot: &Snapshot) -> bool {
-    matches!(Membership::of(&snapshot.tags), Some(Ok(_)))
 }

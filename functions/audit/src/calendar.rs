@@ -144,7 +144,7 @@ fn cluster_rows(
     runs: &[Timestamp],
 ) -> Markup {
     let summary = ClusterSummary::new(context, cluster, verdict);
-    let mut of_kops = cluster.backups.clone();
+    let mut of_kops = cluster.backups();
     of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
         tbody {

@@ -1,5 +1,6 @@
 //! What the rules know about one cluster.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Reason, Source, Verification};
@@ -46,14 +47,12 @@ pub struct AuditedCluster<'a> {
     pub all_volumes: Vec<&'a Volume>,
     /// Its control-plane nodes. They are only read if it lacks an attached volume.
     pub nodes: BTreeMap<InstanceId, ControlPlaneNode>,
-    pub state_store: StateStore,
+    pub state_store: Cow<'a, StateStore>,
     pub health: Health,
     /// Whether somebody has switched it off: etcd has its data, but the autoscaling groups want no node to run it.
     pub is_stopped: bool,
     /// Whether no autoscaling group says that it should be switched off.
     wants_nodes: bool,
-    /// Its backups that may be good, newest first.
-    pub backups: Vec<Backup>,
     pub data: Data,
     /// Whether it may have backups that couldn't be listed.
     pub has_unlisted_backups: bool,
@@ -68,12 +67,13 @@ pub struct AuditedCluster<'a> {
     pub deadlines: BTreeMap<MemberKey, Deadline>,
     /// The locks of all snapshots in the account.
     locks: &'a Locks,
+    now: Timestamp,
 }
 
 impl<'a> AuditedCluster<'a> {
     pub fn new(name: ClusterName, listed: Listed<'a>, account: &'a Account, now: Timestamp) -> Self {
         let records = listed.records;
-        let state_store = account.state_stores.get(&name).cloned().unwrap_or_default();
+        let state_store = account.state_stores.get(&name).map(Cow::Borrowed).unwrap_or_default();
         let control_plane = account.control_planes.get(&name).and_then(|read| read.as_ref().ok());
         let nodes = control_plane.map(|found| found.nodes.clone()).unwrap_or_default();
         let attached = control_plane.into_iter().flat_map(|found| &found.volumes);
@@ -82,8 +82,8 @@ impl<'a> AuditedCluster<'a> {
         let accepted = records.and_then(|records| records.accepted.clone());
         let mut backups = Backups { known, accepted, ..Backups::default() };
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
-        let present = backups.since_deletion();
-        let data = Data::new(&present, &listed.etcd, records.and_then(|records| records.check.as_ref()), now);
+        let data =
+            Data::new(&backups.since_deletion(), &listed.etcd, records.and_then(|records| records.check.as_ref()), now);
         // While Auto Scaling doesn't answer, a cluster has its groups unless it was reported as deleted.
         let sent = &account.memory.of(&Some(name.clone())).history.sent;
         let was_deleted = sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
@@ -108,7 +108,7 @@ impl<'a> AuditedCluster<'a> {
             idle.foresee_end(&all_volumes.iter().copied().cloned().collect_vec(), health.state(), now);
         }
         let (etcd, locks) = (listed.etcd, &account.locks);
-        let cluster = Self {
+        Self {
             data,
             wants_nodes: listed.desired_nodes != Some(0),
             has_unlisted_backups: state_store.failure.is_some() || account.snapshots_failure.is_some(),
@@ -121,29 +121,32 @@ impl<'a> AuditedCluster<'a> {
             state_store,
             health,
             is_stopped,
-            backups: Vec::new(),
             records,
             restores,
             ledger: Ledger::default(),
             schedules: BTreeMap::new(),
             deadlines: BTreeMap::new(),
             locks,
-        };
-        Self { backups: cluster.maybe_good(present.all, now), ..cluster }
+            now,
+        }
     }
 
-    /// Leaves out the backups that are damaged, that EC2 is still writing, or whose name is in the future.
+    /// Its backups that may be good, newest first. Keeping them for all clusters would take much memory.
     ///
+    /// This leaves out those that are damaged, that EC2 is still writing, or whose name is in the future.
     /// An unread backup is left out if it is probably damaged or blank, or the table would show it as a fresh one.
     /// Tests: `backups_of_kops_only_look_fresh_if_they_may_be_good`, `with_a_stack`.
-    fn maybe_good(&self, mut backups: Vec<Backup>, now: Timestamp) -> Vec<Backup> {
+    pub fn backups(&self) -> Vec<Backup> {
+        let mut all = Backups::default();
+        all.add(Backup::of_cluster(&self.etcd, &self.state_store.backup_stores));
+        let (mut backups, deleted_at) = (all.all, self.deleted_at());
         let distrusts_kops = self.damaged_by_kops().is_some();
         let stays_blank = |id: &VolumeId| {
             let mut blank = self.health.all_members().filter(|member| member.fault == Some(VolumeFault::Blank));
             blank.any(|member| member.volume.as_ref() == Some(id)) && self.health.needs_restore(&MAIN.into())
         };
         backups.retain(|backup| match (self.verification(&backup.id), &backup.source) {
-            _ if backup.is_pending || backup.is_from_future(now) => false,
+            _ if backup.is_pending || backup.is_from_future(self.now) || Some(backup.at) <= deleted_at => false,
             (Some(verification), _) => !matches!(verification, Verification::Damaged(_)),
             (None, Source::Volume(id)) => !stays_blank(id),
             (None, _) => !distrusts_kops,
@@ -252,7 +255,8 @@ impl<'a> AuditedCluster<'a> {
 
     /// The latest end of a lock on a good snapshot.
     pub fn locked_until(&self, now: Timestamp) -> Option<Timestamp> {
-        let good = self.backups.iter().filter(|one| matches!(self.verification(&one.id), Some(Verification::Good(_))));
+        let backups = self.backups();
+        let good = backups.iter().filter(|one| matches!(self.verification(&one.id), Some(Verification::Good(_))));
         good.filter_map(|backup| Some(self.lock(backup)?.until)).max().filter(|until| *until > now)
     }
 

@@ -1,7 +1,8 @@
-//! Sorts the resources of the account for the rules.
+//! Sorts the resources of the account for the rules, and updates the ledgers and the deadlines.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem;
+use std::sync::Arc;
 
 use etcd_backup_aws::dlm::Orphan;
 use etcd_backup_core::cluster::tags::{Membership, Tags, cluster_of, owner};
@@ -17,6 +18,30 @@ use jiff::Timestamp;
 use crate::account::Account;
 use crate::cluster::AuditedCluster;
 use crate::{deadline, runs};
+
+/// The member for which a restore finds a snapshot.
+#[derive(Debug)]
+struct TaggedMember {
+    cluster: ClusterName,
+    key: MemberKey,
+    /// Whether the snapshot's `Name` is that of another member.
+    is_contradicted: bool,
+}
+
+impl TaggedMember {
+    fn of(tags: &Tags) -> Option<Self> {
+        let Membership { cluster, key, .. } = Membership::of(tags)?.ok()?;
+        Some(Self { is_contradicted: contradicts(tags, &cluster, &key), cluster, key })
+    }
+}
+
+fn contradicts(tags: &Tags, cluster: &ClusterName, key: &MemberKey) -> bool {
+    owner(tags).is_some_and(|owner| (&owner.0, &owner.1) != (cluster, key))
+}
+
+fn address_of_tags(snapshot: &Snapshot) -> usize {
+    Arc::as_ptr(&snapshot.tags).addr()
+}
 
 /// Everything that the rules need.
 #[derive(Debug)]
@@ -46,6 +71,8 @@ pub struct Context<'a> {
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
     snapshots: HashMap<&'a SnapshotId, &'a Snapshot>,
     volumes: HashMap<&'a VolumeId, &'a Volume>,
+    /// What the tags of snapshots say, by their address. The snapshots of a volume share them.
+    members: HashMap<usize, TaggedMember>,
     /// The cluster whose stored ledger has a snapshot.
     recorded: HashMap<&'a SnapshotId, &'a ClusterName>,
     /// See [`Account::is_dlm_stopped`].
@@ -69,6 +96,8 @@ impl<'a> Context<'a> {
         let daily = actual(&settings.daily).unwrap_or(settings.daily);
         let ledgers = account.memory.all().filter_map(|(name, notes)| Some((name.as_ref()?, &notes.ledger)));
         let recorded = ledgers.flat_map(|(name, ledger)| ledger.promised(now).map(move |(id, _)| (id, name)));
+        let distinct = account.snapshots.iter().unique_by(|one| address_of_tags(one));
+        let members = distinct.filter_map(|one| Some((address_of_tags(one), TaggedMember::of(&one.tags)?)));
         let mut context = Self {
             settings,
             shell,
@@ -85,6 +114,7 @@ impl<'a> Context<'a> {
             taken: taken.into_group_map_by(|snapshot| &snapshot.volume_id),
             snapshots: account.snapshots.iter().map(|snapshot| (&snapshot.id, snapshot)).collect(),
             volumes,
+            members: members.collect(),
             recorded: recorded.collect(),
             is_dlm_stopped: account.is_dlm_stopped(),
         };
@@ -108,17 +138,21 @@ impl<'a> Context<'a> {
         self.snapshots.get(id).copied()
     }
 
+    /// Whether a restore finds a snapshot by its tags.
+    pub fn is_found(&self, snapshot: &Snapshot) -> bool {
+        self.members.contains_key(&address_of_tags(snapshot))
+    }
+
     /// Whether the tags of a snapshot make it a backup of this member.
     pub fn counts_for(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
-        matches!(Membership::of(&snapshot.tags), Some(Ok(tag)) if tag.cluster == *cluster && tag.key == *key)
+        self.members.get(&address_of_tags(snapshot)).is_some_and(|tag| tag.cluster == *cluster && tag.key == *key)
     }
 
     /// Whether it counts for this member, and neither its name, its volume nor another ledger contradicts that.
     pub fn belongs_to(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
-        let agrees = |tags: &Tags| owner(tags).is_none_or(|owner| (&owner.0, &owner.1) == (cluster, key));
         self.counts_for(snapshot, cluster, key)
-            && agrees(&snapshot.tags)
-            && self.volumes.get(&snapshot.volume_id).is_none_or(|volume| agrees(&volume.tags))
+            && !self.members[&address_of_tags(snapshot)].is_contradicted
+            && self.volumes.get(&snapshot.volume_id).is_none_or(|volume| !contradicts(&volume.tags, cluster, key))
             && self.recorded.get(&snapshot.id).is_none_or(|other| *other == cluster)
     }
 
@@ -146,7 +180,7 @@ impl<'a> Context<'a> {
         let Some(created_at) = cluster.etcd.created_blank_at().filter(|at| *at > self.due_run) else {
             return false;
         };
-        let last_before = cluster.backups.iter().find(|backup| backup.at < created_at);
+        let last_before = cluster.backups().into_iter().find(|backup| backup.at < created_at);
         // Without a stack, no check accepts it, and nobody is paged.
         !self.settings.is_local()
             && self.account.records_failure.is_none()

@@ -77,6 +77,8 @@ pub enum Kind {
     ClusterMissing,
     /// Nobody is subscribed to the stack's topic.
     SubscriberMissing,
+    /// The Region has more clusters than a stack supports.
+    TooManyClusters,
 }
 
 /// Something that is wrong.

@@ -128,7 +128,7 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
     let Some(cluster) = context.clusters.get(name).or(context.deleted.get(name)) else {
         return Ok(());
     };
-    let has_no_trace = !cluster.exists && cluster.etcd.snapshots.is_empty() && cluster.backups.is_empty();
+    let has_no_trace = !cluster.exists && cluster.etcd.snapshots.is_empty() && cluster.backups().is_empty();
     if !has_no_trace && cluster.deletion().is_none_or(|deletion| deletion.other_region().is_none()) {
         return Ok(());
     }

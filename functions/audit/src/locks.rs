@@ -21,8 +21,8 @@ pub fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Findin
 
 /// A further line about the newest snapshot that has a long lock.
 pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
-    let mut locked = cluster.backups.iter().filter_map(|backup| Some((backup, cluster.lock(backup)?)));
-    let (backup, lock) = locked.find(|(_, lock)| lock.is_long())?;
+    let mut locked = cluster.backups().into_iter().filter_map(|backup| Some((cluster.lock(&backup)?, backup)));
+    let (lock, backup) = locked.find(|(lock, _)| lock.is_long())?;
     Some(format!("\nThe snapshot {} of {} is locked until {}.", backup.id, utc(backup.at), utc(lock.until)))
 }
 
@@ -30,7 +30,8 @@ pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
 ///
 /// `None` if one of its run has a long lock, or if DLM won't delete it: DLM hasn't taken it, or its volume is gone.
 pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timestamp) -> Option<Advice> {
-    let mut snapshots = cluster.backups.iter().filter(|one| one.id.snapshot().is_some() && one.at <= until);
+    let backups = cluster.backups();
+    let mut snapshots = backups.iter().filter(|one| one.id.snapshot().is_some() && one.at <= until);
     let last = snapshots.clone().next()?;
     let snapshot = cluster.etcd.snapshots.values().flatten().find(|one| Some(&one.id) == last.id.snapshot())?;
     let may_be_deleted =

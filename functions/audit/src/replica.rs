@@ -7,7 +7,7 @@ use etcd_backup_backups::state_store::CLUSTER_SPEC;
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, MAIN, time_of_kops_backup};
-use etcd_backup_core::state_store::{BACKUP, CREATED, S3Prefix, SPEC, StateStore};
+use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, CREATED, S3Prefix, SPEC, StateStore};
 use futures::future::try_join_all;
 use itertools::izip;
 use jiff::{SignedDuration, Timestamp};
@@ -47,7 +47,7 @@ impl Replica {
         let backups = s3::list(aws, &folder.join("backups/etcd/main"), "").await?;
         // S3 replicates each file on its own, so a backup's description may arrive without its data.
         let complete = backups.keys().filter_map(|file| file.strip_suffix(BACKUP));
-        let complete = complete.filter(|name| backups.contains_key(&format!("{name}/etcd.backup.gz")));
+        let complete = complete.filter(|name| backups.contains_key(&format!("{name}{BACKUP_DATA}")));
         let dated = complete.filter_map(|name| Some((time_of_kops_backup(name)?, name)));
         let dated = Vec::from_iter(dated.filter(|(at, _)| *at <= now + CLOCK_SKEW_MAX));
         let (latest_backup, latest_name) = newest_genuine(dated, store).unzip();

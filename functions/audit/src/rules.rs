@@ -92,6 +92,7 @@ pub fn joined(symptoms: &[Finding], verdicts: &BTreeMap<ClusterName, Verdict>) -
 fn all_rules(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::from_iter(chain!(
         stack::cluster_missing(context),
+        stack::too_many_clusters(context),
         channel::subscriber_missing(context),
         stack::records_unreadable(context),
         sight::blind(context, &None),

@@ -14,7 +14,6 @@ use etcd_backup_core::settings::Settings;
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
-use crate::account::is_found;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
 
@@ -150,7 +149,8 @@ fn sightings<'a>(
             all.filter(|one| schedule.has_taken(one)).partition(|one| one.schedule() == Some(schedule.name));
         // A snapshot of another schedule stands in for ours if DLM has merged the two.
         let own_runs = BTreeSet::from_iter(own.iter().map(|one| schedule.latest_run(one.started)));
-        let stands_in = |one: &&Snapshot| is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
+        let stands_in =
+            |one: &&Snapshot| context.is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
         for snapshot in chain!(own, others.into_iter().filter(stands_in)) {
             let Some((policy, name)) = snapshot.tags.get(DLM_POLICY).zip(snapshot.schedule()) else { continue };
             let is_of_present_policy = Some(policy) == present;

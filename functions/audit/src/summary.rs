@@ -59,16 +59,17 @@ impl ClusterSummary {
         let now = context.now;
         let state = cluster.health.state();
         let restore = cluster.last_restore().filter(|restore| restore.is_unfinished() && state.is_down());
+        let backups = cluster.backups();
         let replica = context.account.replicas.get(&cluster.name);
         Self {
             cluster: cluster.name.clone(),
             volumes: cluster.volumes().count(),
-            backups: cluster.backups.len(),
+            backups: backups.len(),
             latest_backup: match cluster.bad_new_backup() {
                 Some(_) => cluster.data.good_at,
-                None => cluster.backups.first().map(|backup| backup.at),
+                None => backups.first().map(|backup| backup.at),
             },
-            oldest_backup: cluster.backups.last().map(|backup| backup.at),
+            oldest_backup: backups.last().map(|backup| backup.at),
             latest_replica: context.settings.replica.is_some().then(|| replica?.as_ref().ok()?.latest_backup),
             is_replica_unknown: replica.map_or(context.settings.replicas().is_err(), Result::is_err),
             restorable: verdict.is_restorable(),

@@ -376,3 +376,12 @@ fn a_healthy_cluster_has_no_findings() {
     assert_eq!((cluster.volumes, cluster.backups), (6, 3 * 40));
     assert_eq!(cluster.latest_backup, Some(time("22T06:30")));
 }
+
+#[test]
+fn more_clusters_than_a_stack_supports_are_a_warning() {
+    for (clusters, expected) in [(500, false), (501, true)] {
+        let others = (1..clusters).map(|number| (format!("k{number}").into(), 1));
+        let findings = audit_after(|account| account.with_control_plane.extend(others)).findings;
+        assert_eq!(findings.iter().any(|finding| finding.kind == finding::Kind::TooManyClusters), expected);
+    }
+}

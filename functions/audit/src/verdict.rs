@@ -61,7 +61,7 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
     let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
-    if context.now.as_second() < check.began_at.as_second() && cluster.backups.is_empty() {
+    if context.now.as_second() < check.began_at.as_second() && cluster.backups().is_empty() {
         return (Verdict::Unknown("it has no backup from before that time"), None);
     }
     if context.is_name_reused(cluster) {
@@ -148,7 +148,7 @@ fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) ->
     let (blank_since, restored_at) = (cluster.etcd.created_blank_at(), cluster.etcd.restored_at());
     let began_at = blank_since.max(created_at).filter(|at| !check.covers(*at) && Some(*at) > restored_at)?;
     // A new cluster had nothing to lose.
-    if cluster.backups.iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
+    if cluster.backups().iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
         return None;
     }
     let message = format!(
@@ -174,7 +174,7 @@ fn data_loss(context: &Context, cluster: &AuditedCluster, message: Advice, next_
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
-    if !cluster.backups.is_empty() || cluster.has_unlisted_backups {
+    if !cluster.backups().is_empty() || cluster.has_unlisted_backups {
         return None;
     }
     let name = &cluster.name;

@@ -5,6 +5,7 @@
 //! step, and each step is idempotent. So any other invocation can resume.
 
 mod act;
+mod alerts;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -68,7 +69,7 @@ pub async fn start(
             let replaced = restores.unfinished().map(Restore::id).cloned();
             restores.begin(restore, now);
             if context.records.save(&mut restores).await? {
-                worker::announce_start(context, &restores, replaced).await;
+                alerts::announce_start(context, &restores, replaced).await;
                 return Ok(());
             }
         }
@@ -222,7 +223,7 @@ pub async fn cancel(
         record = context.records.read(&record.key).await?;
     }
     if record.unfinished().is_none() {
-        worker::announce(context, &record).await;
+        alerts::announce(context, &record).await;
     }
     follow(context, &record.key, id, None).await
 }

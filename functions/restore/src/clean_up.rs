@@ -17,17 +17,23 @@ use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 
 use crate::context::Context;
+use crate::locks::KnownLocks;
 
 /// The EBS CSI driver adds this tag to the disk of each pod.
 const OF_CSI_DRIVER: &str = "ebs.csi.aws.com/cluster";
 
 /// Counts each deleted snapshot in `deleted`, so that the number is also right after an error.
-pub async fn root_snapshots(context: Context<'_>, cluster: &ClusterName, deleted: &mut usize) -> Result<(), Problem> {
+pub async fn root_snapshots(
+    context: Context<'_>,
+    cluster: &ClusterName,
+    locks: &mut KnownLocks,
+    deleted: &mut usize,
+) -> Result<(), Problem> {
     let mut catalog = Catalog::new(context.aws, context.settings, cluster).await?;
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
-    let (leftovers, now) = (Leftovers::read(&catalog).await?, Timestamp::now());
+    let (leftovers, now) = (Leftovers::read(&catalog, locks.all(context.aws).await?).await?, Timestamp::now());
     let expired = expired_roots(&leftovers, cluster, context.settings, now);
     if expired.is_empty() || catalog.backups.is_accepted_unreadable() {
         return Ok(());

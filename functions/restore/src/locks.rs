@@ -1,6 +1,7 @@
 //! Locks a good snapshot in each daily run. [`decide`] says which one, and for how long.
 
 mod decide;
+mod known;
 
 use etcd_backup_aws::{Aws, dlm, locks};
 use etcd_backup_backups::Catalog;
@@ -10,12 +11,13 @@ use etcd_backup_core::cluster::{Cluster, Snapshot};
 use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
-use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
+use etcd_backup_core::lock::{LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::restore::{LongLock, Problem};
 use etcd_backup_core::runs::{DUE_AFTER, STARTED_WITHIN};
 use jiff::Timestamp;
 
 use self::decide::{LockStep, Lockable};
+pub use self::known::KnownLocks;
 use crate::context::Context;
 
 /// What an attempt to lock a snapshot has led to.
@@ -33,6 +35,7 @@ pub async fn lock(
     context: Context<'_>,
     cluster: &ClusterName,
     last_long_lock: Option<&LongLock>,
+    known: &mut KnownLocks,
 ) -> Result<Locked, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
         return Ok(Locked::Done);
@@ -69,30 +72,35 @@ pub async fn lock(
     // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
     let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
     loop {
-        // A person may have locked a snapshot while the last one was read, and our lock could shorten theirs.
-        // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
-        let locks = locks::all(aws).await?;
         let lockable = Lockable {
             backups: &catalog.backups.without_history(),
             daily: &daily,
             retention: policy.retention(SCHEDULE_NAME),
             snapshot_due_since: due_run,
-            locks: &locks,
+            locks: known.all(aws).await?,
             last_long_lock,
             mode,
             now: Timestamp::now(),
         };
         let long_lock = |snapshot| Locked::Long(LongLock { snapshot, at: Timestamp::now() });
-        match lockable.next_step() {
+        let step = lockable.next_step();
+        // A person may have locked the snapshot since the listing, and our lock could shorten theirs.
+        // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
+        if let LockStep::DailyLock { snapshot, .. } | LockStep::LongLock { snapshot, .. } = &step
+            && known.refresh(aws, snapshot).await?
+        {
+            continue;
+        }
+        match step {
             LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;
             }
             LockStep::DailyLock { snapshot, days } => {
-                set_lock(aws, &snapshot, mode, days, locks.get(&snapshot)).await?;
+                set_lock(aws, &snapshot, mode, days, known).await?;
                 return Ok(without_loss);
             }
             LockStep::LongLock { snapshot, mode } => {
-                set_lock(aws, &snapshot, mode, LONG_LOCK_DAYS, locks.get(&snapshot)).await?;
+                set_lock(aws, &snapshot, mode, LONG_LOCK_DAYS, known).await?;
                 return Ok(long_lock(snapshot));
             }
             LockStep::AlreadyLongLocked(snapshot) => return Ok(long_lock(snapshot)),
@@ -107,15 +115,13 @@ async fn set_lock(
     snapshot: &SnapshotId,
     mode: LockMode,
     days: i32,
-    before: Option<&Lock>,
+    known: &mut KnownLocks,
 ) -> Result<(), AwsError> {
-    if let Err(error) = locks::lock(aws, snapshot, mode, days).await {
-        // If an answer was lost, the SDK has repeated the call. A lock in the mode `compliance` may refuse that.
-        // Test: `test_a_lost_answer_is_no_failure`.
-        let now = locks::all(aws).await.unwrap_or_default();
-        if now.get(snapshot).is_none_or(|lock| Some(lock) == before) {
-            return Err(error);
-        }
+    let answer = locks::lock(aws, snapshot, mode, days).await;
+    // If an answer was lost, the SDK has repeated the call. A lock in the mode `compliance` may refuse that.
+    // Test: `test_a_lost_answer_is_no_failure`.
+    if !known.refresh(aws, snapshot).await.unwrap_or(false) {
+        answer?;
     }
     tracing::info!(%snapshot, %mode, days, "snapshot locked");
     Ok(())

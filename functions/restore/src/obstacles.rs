@@ -31,8 +31,10 @@ pub async fn check_control_plane(
 ) -> Result<Option<Warning>, Problem> {
     let Context { aws, settings, .. } = context;
     check_attachments(inventory, is_own)?;
-    let protected = control_plane::protected(aws, &inventory.control_plane_nodes).await?;
-    let mut found = obstacles(plan, inventory, &protected);
+    let groups = inventory.groups_for(plan.members.keys());
+    let images = join_all(groups.iter().map(|group| control_plane::missing_image(aws, group)));
+    let (protected, images) = tokio::join!(control_plane::protected(aws, &inventory.control_plane_nodes), images);
+    let mut found = obstacles(plan, inventory, &protected?);
     // Without a stack, the person's own permissions count.
     if !settings.is_local() {
         let old = plan.old_volumes().filter_map(|id| inventory.volume(id));
@@ -42,8 +44,6 @@ pub async fn check_control_plane(
             found.push(Obstacle::OutOfReach(volume.id.clone(), added, in_the_way));
         }
     }
-    let groups = inventory.groups_for(plan.members.keys());
-    let images = join_all(groups.iter().map(|group| control_plane::missing_image(aws, group))).await;
     let mut warning = None;
     for (group, image) in groups.iter().zip(images) {
         match image {

@@ -148,8 +148,9 @@ async fn attempt(
     // This is decided now, because reading a backup may take longer than the whole wait.
     let awaits_download = Timestamp::now() < began_at + STATE_STORE_AWAITED;
     // No restore can begin beside an unfinished one whose record can't be read.
-    let restores = context.records.restores(&event.cluster).await?;
-    let mut catalog = Catalog::new(aws, settings, &event.cluster).await?;
+    let (restores, catalog) =
+        tokio::join!(context.records.restores(&event.cluster), Catalog::new(aws, settings, &event.cluster));
+    let (restores, mut catalog) = (restores?, catalog?);
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
@@ -200,12 +201,11 @@ async fn attempt(
         backup: other.plan.backup.id.clone(),
         backup_at: other.plan.backup.at,
     }));
-    let dlm_policies = dlm::all_policies(aws).await;
-    warnings.extend(dlm_policies.as_ref().err().cloned().map(Warning::DlmUnread));
-
     // Reading the backup may have taken minutes. Meanwhile, somebody may have taken a snapshot of the last volume, and
     // deleted the volume.
-    let mut inventory = Inventory::read(aws, &event.cluster).await?;
+    let (inventory, dlm_policies) = tokio::join!(Inventory::read(aws, &event.cluster), dlm::all_policies(aws));
+    warnings.extend(dlm_policies.as_ref().err().cloned().map(Warning::DlmUnread));
+    let mut inventory = inventory?;
     let later = ec2::cluster_snapshots(aws, &event.cluster).await?;
     // The later state counts, because a copy only shows its encryption when it is completed.
     let snapshots = later.into_iter().chain(catalog.snapshots);
@@ -273,11 +273,9 @@ async fn read_source(
         }
     };
     catalog.check_room(&opened).await?;
-    let data = DataToWrite {
-        metadata: opened.metadata.clone(),
-        etcd_version: etcd_version(aws, catalog).await?,
-        drift: drift(aws, &event.cluster, &opened.contents, opened.metadata.data_at).await?,
-    };
+    let drift = drift(aws, &event.cluster, &opened.contents, opened.metadata.data_at);
+    let (etcd_version, drift) = tokio::join!(etcd_version(aws, catalog), drift);
+    let data = DataToWrite { metadata: opened.metadata.clone(), etcd_version: etcd_version?, drift: drift? };
     let source = DataSource::Backup(opened.backup.clone(), Box::new(data));
     Ok((source, warnings.into_iter().map(Warning::Backup).collect(), Some(opened)))
 }

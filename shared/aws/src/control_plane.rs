@@ -9,6 +9,7 @@ use etcd_backup_core::cluster::tags::{CLUSTER, NAME, OFF, ROLE_CONTROL_PLANE, RO
 use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
+use futures::future::try_join_all;
 
 use crate::Aws;
 use crate::ec2::{self, has_tag, has_tag_key, sdk_filter};
@@ -207,18 +208,20 @@ pub async fn protected(
     aws: &Aws,
     nodes: &BTreeMap<InstanceId, ControlPlaneNode>,
 ) -> Result<BTreeSet<InstanceId>, AwsError> {
-    let mut protected = BTreeSet::new();
-    for (id, _) in nodes.iter().filter(|(_, node)| !node.is_terminating) {
-        let ask = |name| aws.ec2().describe_instance_attribute().instance_id(id.as_str()).attribute(name).send();
-        let termination = ask(InstanceAttributeName::DisableApiTermination).await;
-        let termination = termination.map_err(aws_error("ec2:DescribeInstanceAttribute"))?.disable_api_termination;
-        // This question wasn't tried in a real account, so its failure must not prevent a restore.
-        let stop = ask(InstanceAttributeName::DisableApiStop).await.ok().and_then(|answer| answer.disable_api_stop);
-        if [termination, stop].iter().flatten().any(|protection| protection.value == Some(true)) {
-            protected.insert(id.clone());
-        }
-    }
-    Ok(protected)
+    let running = nodes.iter().filter(|(_, node)| !node.is_terminating);
+    let answers =
+        running.map(|(id, _)| async move { Ok::<_, AwsError>(is_protected(aws, id).await?.then(|| id.clone())) });
+    Ok(try_join_all(Vec::from_iter(answers)).await?.into_iter().flatten().collect())
+}
+
+async fn is_protected(aws: &Aws, id: &InstanceId) -> Result<bool, AwsError> {
+    let ask = |name| aws.ec2().describe_instance_attribute().instance_id(id.as_str()).attribute(name).send();
+    let (termination, stop) =
+        tokio::join!(ask(InstanceAttributeName::DisableApiTermination), ask(InstanceAttributeName::DisableApiStop));
+    let termination = termination.map_err(aws_error("ec2:DescribeInstanceAttribute"))?.disable_api_termination;
+    // This question wasn't tried in a real account, so its failure must not prevent a restore.
+    let stop = stop.ok().and_then(|answer| answer.disable_api_stop);
+    Ok([termination, stop].iter().flatten().any(|protection| protection.value == Some(true)))
 }
 
 /// Whether this function may terminate these instances. EC2 says so without terminating them.

@@ -25,19 +25,13 @@ pub async fn get(aws: &Aws, table: &str, key: &str) -> Result<Option<Item>, AwsE
     Ok(answer.map_err(aws_error("dynamodb:GetItem"))?.item.map(texts))
 }
 
-/// Reads the latest state of all items.
-pub async fn scan(aws: &Aws, table: &str) -> Result<Vec<Item>, AwsError> {
-    let items = aws
-        .dynamodb()
-        .scan()
-        .table_name(table)
-        .consistent_read(true)
-        .into_paginator()
-        .items()
-        .send()
-        .try_collect()
-        .await;
-    Ok(items.map_err(aws_error("dynamodb:Scan"))?.into_iter().map(texts).collect())
+/// Passes the latest state of each item to `visit`. Only one page is in memory at a time.
+pub async fn scan(aws: &Aws, table: &str, mut visit: impl FnMut(Item)) -> Result<(), AwsError> {
+    let mut items = aws.dynamodb().scan().table_name(table).consistent_read(true).into_paginator().items().send();
+    while let Some(item) = items.try_next().await.map_err(aws_error("dynamodb:Scan"))? {
+        visit(texts(item));
+    }
+    Ok(())
 }
 
 /// Writes an item, which must have a new [`VERSION`].

@@ -12,7 +12,7 @@ use std::time::Duration;
 use aws_config::retry::RetryConfig;
 use aws_config::stalled_stream_protection::StalledStreamProtectionConfig;
 use aws_config::timeout::TimeoutConfig;
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use aws_sdk_ebs::Client;
 use aws_sdk_ebs::types::{ChecksumAlgorithm, Status, Tag};
 use aws_smithy_runtime_api::client::orchestrator::HttpResponse;
@@ -72,6 +72,27 @@ pub struct Block {
     token: String,
 }
 
+/// The [`BLOCK_BYTES`] bytes of a block, with their checksum. Computing that is most of the work of a transfer.
+#[derive(Debug)]
+pub struct Contents {
+    bytes: Vec<u8>,
+    sha256: Digest,
+}
+
+impl Contents {
+    pub fn new(bytes: Vec<u8>) -> Self {
+        Self { sha256: digest(&SHA256, &bytes), bytes }
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub fn sha256(&self) -> Digest {
+        self.sha256
+    }
+}
+
 /// A client for the blocks of snapshots. Its errors are temporary only after ten attempts.
 #[derive(Clone, Debug)]
 pub struct Ebs {
@@ -116,8 +137,8 @@ impl Ebs {
         }
     }
 
-    /// Reads a block of [`BLOCK_BYTES`] bytes, and checks its checksum.
-    pub async fn get_block(self, snapshot: SnapshotId, block: Block) -> Result<Vec<u8>, AwsError> {
+    /// Reads a block, and checks its checksum.
+    pub async fn get_block(self, snapshot: SnapshotId, block: Block) -> Result<Contents, AwsError> {
         let get = self
             .client
             .get_snapshot_block()
@@ -132,10 +153,11 @@ impl Ebs {
                 .await
                 .map_err(|error| AwsError::transient(GET, error.to_string()))?
                 .to_vec();
-            if contents.len() as u64 != BLOCK_BYTES || answer.checksum != Some(checksum(&contents)) {
+            let contents = Contents::new(contents);
+            if contents.bytes.len() as u64 != BLOCK_BYTES || answer.checksum != Some(base64::encode(contents.sha256)) {
                 return Err(AwsError::transient(GET, "a block has a wrong size or checksum"));
             }
-            self.aws.count_transferred(contents.len());
+            self.aws.count_transferred(contents.bytes.len());
             Ok(contents)
         };
         self.read(GET, &snapshot, attempt).await
@@ -198,10 +220,10 @@ impl Ebs {
         Ok(started.snapshot_id.ok_or_else(|| incomplete(START))?.into())
     }
 
-    /// Writes a block of [`BLOCK_BYTES`] bytes to a snapshot that was started.
-    pub async fn put_block(&self, snapshot: &SnapshotId, index: u64, block: Vec<u8>) -> Result<(), AwsError> {
+    /// Writes a block to a snapshot that was started.
+    pub async fn put_block(&self, snapshot: &SnapshotId, index: u64, contents: Contents) -> Result<(), AwsError> {
+        let (block, checksum) = (contents.bytes, base64::encode(contents.sha256));
         // The SDK's request can't be cloned, because it has a stream.
-        let checksum = checksum(&block);
         let attempt = || {
             self.client
                 .put_snapshot_block()
@@ -228,10 +250,6 @@ impl Ebs {
             _ => Ok(()),
         }
     }
-}
-
-fn checksum(block: &[u8]) -> String {
-    base64::encode(digest(&SHA256, block))
 }
 
 /// Makes a call that writes to a snapshot that was just started, and repeats it until that and its tags exist.

@@ -1,6 +1,6 @@
 //! EC2: volumes and snapshots.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,23 +168,28 @@ async fn read_snapshots(
 ) -> Result<Vec<Snapshot>, AwsError> {
     const OPERATION: &str = "ec2:DescribeSnapshots";
     let mut snapshots = Vec::new();
-    let mut known_tags: HashSet<Arc<Tags>> = HashSet::new();
+    // The snapshots of a volume usually have the same tags. They share them, to save memory and time.
+    let mut known_tags: HashMap<String, Arc<Tags>> = HashMap::new();
     let mut pages = describe.into_paginator().send();
     while let Some(page) = pages.next().await {
         for snapshot in page.map_err(aws_error(OPERATION))?.snapshots() {
-            let mut snapshot = read_snapshot(snapshot).ok_or_else(|| incomplete(OPERATION))?;
+            let text = text_of_tags(snapshot.tags());
+            let tags = known_tags.get(&text).cloned().unwrap_or_else(|| Arc::new(read_tags(snapshot.tags())));
+            let snapshot = read_snapshot(snapshot, tags).ok_or_else(|| incomplete(OPERATION))?;
             if keep(&snapshot) {
-                // The snapshots of a volume usually have the same tags. They share them, to save memory.
-                if let Some(known) = known_tags.get(&snapshot.tags) {
-                    snapshot.tags = Arc::clone(known);
-                } else {
-                    known_tags.insert(Arc::clone(&snapshot.tags));
-                }
+                known_tags.entry(text).or_insert_with(|| Arc::clone(&snapshot.tags));
                 snapshots.push(snapshot);
             }
         }
     }
     Ok(snapshots)
+}
+
+/// The same text for the same tags, in any order. No tag has the separator, because XML can't carry it.
+fn text_of_tags(tags: &[types::Tag]) -> String {
+    let mut pairs = Vec::from_iter(tags.iter().map(|tag| [&tag.key, &tag.value].map(|it| it.as_deref().unwrap_or(""))));
+    pairs.sort_unstable();
+    pairs.as_flattened().join("\0")
 }
 
 /// Starts a snapshot of a volume.
@@ -417,7 +422,7 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
     })
 }
 
-fn read_snapshot(snapshot: &types::Snapshot) -> Option<Snapshot> {
+fn read_snapshot(snapshot: &types::Snapshot, tags: Arc<Tags>) -> Option<Snapshot> {
     let is_archived = snapshot.storage_tier() == Some(&types::StorageTier::Archive);
     Some(Snapshot {
         id: snapshot.snapshot_id()?.into(),
@@ -432,6 +437,6 @@ fn read_snapshot(snapshot: &types::Snapshot) -> Option<Snapshot> {
         started: timestamp(snapshot.start_time()?)?,
         size_gib: snapshot.volume_size()?,
         encryption: read_encryption(snapshot.encrypted(), snapshot.kms_key_id()),
-        tags: Arc::new(read_tags(snapshot.tags())),
+        tags,
     })
 }

@@ -9,6 +9,8 @@ use crate::Aws;
 use crate::ec2::{PAGE_SIZE, timestamp};
 use crate::error::aws_error;
 
+const DESCRIBE: &str = "ec2:DescribeLockedSnapshots";
+
 /// The locks of all snapshots in the Region. EC2 can't filter them by tags.
 pub async fn all(aws: &Aws) -> Result<Locks, AwsError> {
     let mut locks = Locks::new();
@@ -16,12 +18,23 @@ pub async fn all(aws: &Aws) -> Result<Locks, AwsError> {
     // The SDK has no paginator for this call.
     loop {
         let describe = aws.ec2().describe_locked_snapshots().max_results(PAGE_SIZE).set_next_token(token);
-        let page = describe.send().await.map_err(aws_error("ec2:DescribeLockedSnapshots"))?;
+        let page = describe.send().await.map_err(aws_error(DESCRIBE))?;
         locks.extend(page.snapshots().iter().filter_map(read_lock));
         token = page.next_token.filter(|token| !token.is_empty());
         if token.is_none() {
             return Ok(locks);
         }
+    }
+}
+
+/// The lock of one snapshot. AWS doesn't document its answer if there is none, so after another refusal this lists all.
+pub async fn of(aws: &Aws, snapshot: &SnapshotId) -> Result<Option<Lock>, AwsError> {
+    let answer = aws.ec2().describe_locked_snapshots().snapshot_ids(snapshot.as_str()).send().await;
+    match answer.map_err(aws_error(DESCRIBE)) {
+        Ok(page) => Ok(page.snapshots().iter().filter_map(read_lock).collect::<Locks>().remove(snapshot)),
+        Err(error) if error.is("InvalidSnapshot.NotFound") => Ok(None),
+        Err(error) if error.is_transient => Err(error),
+        Err(_) => Ok(all(aws).await?.remove(snapshot)),
     }
 }
 

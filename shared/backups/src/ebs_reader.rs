@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 
-use aws_lc_rs::digest::{Context, Digest, SHA256, digest};
+use aws_lc_rs::digest::{Context, Digest, SHA256};
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::ebs::{BLOCK_BYTES, Block, CALLS_MAX, Ebs};
+use etcd_backup_aws::ebs::{BLOCK_BYTES, Block, CALLS_MAX, Contents, Ebs};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::SnapshotId;
 use etcd_data::ReadError;
@@ -33,7 +33,7 @@ pub struct EbsReader {
     /// The contents of the blocks that were used last, by their position in `blocks`.
     kept: RefCell<LruCache<usize, Fetch>>,
     /// The block of the last read, with its position in `blocks`. Most reads are in the same one.
-    last: RefCell<Option<(usize, Arc<Vec<u8>>)>>,
+    last: RefCell<Option<(usize, Arc<Contents>)>>,
     /// The blocks that were read so far, if somebody wants their checksum.
     checksum: RefCell<Option<BlocksChecksum>>,
     caller: Weak<()>,
@@ -42,7 +42,7 @@ pub struct EbsReader {
 }
 
 /// A call that runs in the background. It is cancelled when the last clone of this is dropped.
-type Fetch = Shared<RemoteHandle<Result<Arc<Vec<u8>>, AwsError>>>;
+type Fetch = Shared<RemoteHandle<Result<Arc<Contents>, AwsError>>>;
 
 /// One checksum for the blocks of a snapshot, which may be added in any order.
 #[derive(Default)]
@@ -50,10 +50,10 @@ pub struct BlocksChecksum(BTreeMap<u64, Option<Digest>>);
 
 impl BlocksChecksum {
     /// Adds a block, unless it has been added before.
-    pub fn add(&mut self, index: u64, block: &[u8]) {
+    pub fn add(&mut self, index: u64, block: &Contents) {
         // EBS needn't list a block that has only zeros.
         static ZEROS: [u8; BLOCK_BYTES as usize] = [0; _];
-        let checksum = || (block != ZEROS).then(|| digest(&SHA256, block));
+        let checksum = || (block.bytes() != ZEROS).then(|| block.sha256());
         self.0.entry(index).or_insert_with(checksum);
     }
 
@@ -110,7 +110,7 @@ impl EbsReader {
     }
 
     /// The contents of one of `blocks`.
-    fn block(&self, position: usize) -> Result<Arc<Vec<u8>>, ReadError> {
+    fn block(&self, position: usize) -> Result<Arc<Contents>, ReadError> {
         let mut last = self.last.borrow_mut();
         if let Some((_, block)) = last.as_ref().filter(|(before, _)| *before == position) {
             return Ok(Arc::clone(block));
@@ -163,7 +163,7 @@ impl ReadVolume for EbsReader {
             buffer.fill(0);
             return Ok(());
         };
-        buffer.copy_from_slice(&self.block(position)?[(offset % BLOCK_BYTES) as usize..][..buffer.len()]);
+        buffer.copy_from_slice(&self.block(position)?.bytes()[(offset % BLOCK_BYTES) as usize..][..buffer.len()]);
         Ok(())
     }
 }

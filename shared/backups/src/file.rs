@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::{mem, panic, thread};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use etcd_data::ReadError;
@@ -33,10 +34,16 @@ pub fn open(path: &Path) -> Result<Database, ReadError> {
         return Database::open(receive(MultiGzDecoder::new(file))?.file);
     }
     used_bytes(&file).ok_or_else(|| not_a_database(&file))?;
-    if file.metadata()?.len() % SECTOR_BYTES == CHECKSUM_BYTES {
-        Hasher::copy(&file, u64::MAX, io::sink())?.verify()?;
+    if file.metadata()?.len() % SECTOR_BYTES != CHECKSUM_BYTES {
+        return Database::open(file);
     }
-    Database::open(file)
+    // The checksum takes as long as the list of keys, which nearly each command needs.
+    thread::scope(|scope| {
+        let verified = scope.spawn(|| Hasher::copy(&file, u64::MAX, io::sink())?.verify());
+        let database = Database::open(file.try_clone()?).map(Database::with_index);
+        verified.join().unwrap_or_else(|panic| panic::resume_unwind(panic))?;
+        database
+    })
 }
 
 /// A database in a temporary file.
@@ -159,7 +166,7 @@ impl<W: Write> Hasher<W> {
     fn copy(mut file: &File, bytes: u64, target: W) -> io::Result<Self> {
         let mut hasher = Self::new(target);
         file.rewind()?;
-        io::copy(&mut io::BufReader::with_capacity(1 << 20, file.take(bytes)), &mut hasher)?;
+        io::copy(&mut io::BufReader::with_capacity(128 << 10, file.take(bytes)), &mut hasher)?;
         Ok(hasher)
     }
 
@@ -178,9 +185,13 @@ impl<W: Write> Hasher<W> {
 impl<W: Write> Write for Hasher<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.target.write_all(bytes)?;
-        self.rest.extend_from_slice(bytes);
-        let whole = self.rest.len() - self.rest.len() % SECTOR_BYTES as usize;
-        self.sectors.update(self.rest.drain(..whole).as_slice());
+        let in_last_sector = (self.rest.len() + bytes.len()) % SECTOR_BYTES as usize;
+        let (whole, rest) = bytes.split_at(bytes.len().saturating_sub(in_last_sector));
+        if !whole.is_empty() {
+            self.sectors.update(&mem::take(&mut self.rest));
+            self.sectors.update(whole);
+        }
+        self.rest.extend_from_slice(rest);
         Ok(bytes.len())
     }
 

@@ -8,7 +8,7 @@ use etcd_backup_aws::{Aws, s3};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Fault, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::ids::{BackupId, SnapshotId, is_valid_name};
-use etcd_backup_core::state_store::{BACKUP, BackupStore, minor_version, version};
+use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, BackupStore, minor_version, version};
 use etcd_backup_kubernetes::contents::Contents;
 use etcd_backup_kubernetes::object::{Unreadable, check};
 use etcd_data::ReadError;
@@ -50,7 +50,7 @@ pub(crate) async fn kops_backup(aws: &Aws, store: &BackupStore, backup: Backup) 
         etcd_version: etcd_version(aws, store, &format!("{name}{BACKUP}")).await?,
         ..VolumeInfo::default()
     };
-    let file = s3::download(aws, &store.location, &format!("{name}/etcd.backup.gz")).await?;
+    let file = s3::download(aws, &store.location, &format!("{name}{BACKUP_DATA}")).await?;
     let opened = run_blocking(move || {
         let copied = unpack_kops_backup(file?)?;
         examine(backup, copied.file, copied.sha256, info)

@@ -7,7 +7,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use etcd_backup_aws::dlm::Policies;
-use etcd_backup_aws::{dlm, ec2, locks};
+use etcd_backup_aws::{dlm, ec2};
 use etcd_backup_core::backup::{Backup, BackupError};
 use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::cluster::{Snapshot, Volume};
@@ -38,20 +38,21 @@ pub struct Recorded {
 }
 
 impl Leftovers {
-    pub async fn read(catalog: &Catalog<'_>) -> Result<Self, AwsError> {
+    /// `locks` are those of the Region.
+    pub async fn read(catalog: &Catalog<'_>, locks: &Locks) -> Result<Self, AwsError> {
         let (aws, cluster) = (catalog.aws, &catalog.cluster);
         // The catalog needn't have the snapshots of root volumes, nor the written ones.
-        let (policies, of_roles, written, of_cluster, locks) = tokio::try_join!(
+        let (policies, of_roles, written, of_cluster) = tokio::try_join!(
             dlm::policies(aws),
             ec2::control_plane_snapshots(aws, cluster),
             ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, cluster.as_str()), None),
             ec2::cluster_volumes(aws, cluster),
-            locks::all(aws),
         )?;
         let snapshots = [of_roles, written, catalog.snapshots.clone()].concat();
         let snapshots = snapshots.into_iter().unique_by(|it| it.id.clone()).collect_vec();
         let volumes = ec2::volumes_by_id(aws, &snapshots.iter().map(|snapshot| &snapshot.volume_id).collect()).await?;
         let volumes = volumes.into_iter().chain(of_cluster).unique_by(|it| it.id.clone()).collect();
+        let locks = snapshots.iter().filter_map(|one| Some((one.id.clone(), locks.get(&one.id)?.clone()))).collect();
         Ok(Self { policies, snapshots, volumes, locks })
     }
 

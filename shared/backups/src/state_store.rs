@@ -9,10 +9,11 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
-    BACKUP, BACKUPS, BackupStore, CREATED, LostFiles, S3Prefix, SPEC, Spec, StateStore, StateStoreWarning, version,
+    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, CREATED, LostFiles, S3Prefix, SPEC, Spec, StateStore, StateStoreWarning,
+    version,
 };
 use etcd_data::ReadError;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use itertools::Itertools;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -200,15 +201,14 @@ async fn read_backup_store(
     let listed = s3::list(aws, &location, "").await?;
     let archived = archived_in(&location, &listed, |file| [CREATED, SPEC].contains(&file));
     let created_at = listed.get(CREATED).and_then(|file| file.written_at);
-    let files: BTreeSet<String> = listed.into_keys().collect();
-    let mut expirations = BTreeMap::new();
-    for file in [CREATED, SPEC] {
-        if files.contains(file)
-            && let Some(header) = s3::expiration(aws, &location, file).await?
-        {
-            expirations.insert(file.to_owned(), header);
-        }
-    }
+    // The audit keeps the files of all clusters in memory.
+    let is_implied =
+        |file: &str| file.strip_suffix(BACKUP_DATA).is_some_and(|name| listed.contains_key(&format!("{name}{BACKUP}")));
+    let files = BTreeSet::from_iter(listed.keys().filter(|file| !is_implied(file)).cloned());
+    let control_files = Vec::from_iter([CREATED, SPEC].into_iter().filter(|file| files.contains(*file)));
+    let headers = try_join_all(control_files.iter().map(|file| s3::expiration(aws, &location, file))).await?;
+    let expirations =
+        control_files.into_iter().zip(headers).filter_map(|(file, it)| Some((file.into(), it?))).collect();
     let backup_interval = spec.and_then(|spec| spec.etcd_cluster(&etcd_cluster)?.backup_interval());
     let cluster = cluster.clone();
     let is_spec_invalid = false;

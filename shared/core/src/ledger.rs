@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use itertools::Itertools;
 use jiff::civil::Time;
@@ -54,14 +55,25 @@ pub struct Book {
 pub struct Run {
     /// When its promises end.
     until: Timestamp,
-    /// The promised snapshots, whether or not they still exist.
-    pub snapshots: BTreeMap<SnapshotId, MemberKey>,
+    /// The promised snapshots, whether or not they still exist. The copies of a ledger share them, to save memory.
+    pub snapshots: Arc<BTreeMap<SnapshotId, MemberKey>>,
     /// Those that are gone, each with the time of the audit that has found that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gone: BTreeMap<SnapshotId, Timestamp>,
     /// The members of which it was due, and has left no snapshot that an audit has seen.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missed: BTreeSet<MemberKey>,
+}
+
+impl Run {
+    /// Returns the members of the removed ones.
+    fn remove_snapshots(&mut self, is_removed: impl Fn(&SnapshotId, &MemberKey) -> bool) -> Vec<MemberKey> {
+        if !self.snapshots.iter().any(|(id, member)| is_removed(id, member)) {
+            return Vec::new();
+        }
+        let removed = Arc::make_mut(&mut self.snapshots).extract_if(.., |id, member| is_removed(id, member));
+        removed.map(|(_, member)| member).collect()
+    }
 }
 
 /// A snapshot of a schedule that EC2 lists.
@@ -141,8 +153,8 @@ impl Book {
     pub fn note_gone(&mut self, state: impl Fn(&SnapshotId) -> Option<SnapshotState>, now: Timestamp) {
         for run in self.runs.values_mut() {
             // A snapshot that fails was pending, and never had the data.
-            let failed = run.snapshots.extract_if(.., |id, _| state(id) == Some(SnapshotState::Error));
-            run.missed.extend(failed.map(|(_, member)| member));
+            let failed = run.remove_snapshots(|id, _| state(id) == Some(SnapshotState::Error));
+            run.missed.extend(failed);
             let gone = run.snapshots.keys().filter(|id| matches!(state(id), None | Some(SnapshotState::Archived)));
             run.gone = gone.map(|id| (id.clone(), run.gone.get(id).copied().unwrap_or(now))).collect();
         }
@@ -178,7 +190,9 @@ impl Book {
             if run.snapshots.is_empty() || sighting.is_of_present_policy && terms.age.is_none() {
                 run.until = at + kept;
             }
-            run.snapshots.entry(snapshot.id.clone()).or_insert_with(|| member.clone());
+            if !run.snapshots.contains_key(&snapshot.id) {
+                Arc::make_mut(&mut run.snapshots).insert(snapshot.id.clone(), member.clone());
+            }
         }
         for (at, run) in &mut self.runs {
             for (_, member) in run.snapshots.iter().filter(|(id, _)| !run.gone.contains_key(id)) {
@@ -209,7 +223,7 @@ impl Book {
         let first_dropped = |runs: Vec<Timestamp>| runs.into_iter().sorted_by_key(|at| Reverse(*at)).nth(count);
         let dropped: HashMap<_, _> = by_member.map(|(member, runs)| (member.clone(), first_dropped(runs))).collect();
         self.runs.retain(|at, run| {
-            run.snapshots.retain(|_, member| Some(*at) > dropped[member]);
+            run.remove_snapshots(|_, member| Some(*at) <= dropped[member]);
             run.gone.retain(|id, _| run.snapshots.contains_key(id));
             !run.snapshots.is_empty() || !run.missed.is_empty()
         });

@@ -9,7 +9,9 @@ mod unchecked;
 
 use jiff::Timestamp;
 
-pub use self::backup_store::{BACKUP, BACKUPS, BackupStore, BackupStoreProblem, CREATED, KopsBackup, Risk, SPEC};
+pub use self::backup_store::{
+    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, BackupStoreProblem, CREATED, KopsBackup, Risk, SPEC,
+};
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
 pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
 pub use self::s3_prefix::S3Prefix;

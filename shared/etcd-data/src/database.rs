@@ -4,7 +4,9 @@
 //!
 //! Source: etcd, `server/storage/schema` (buckets), `server/storage/mvcc/revision.go`, `api/mvccpb/kv.proto`.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 
@@ -28,8 +30,14 @@ const MEMBERS_MAX: usize = 15;
 const MEMBER_BYTES_MAX: usize = 64 << 10;
 
 /// A database file of etcd, open for reading.
-#[derive(Debug)]
-pub struct Database(pub(crate) bbolt::Database);
+pub struct Database(pub(crate) bbolt::Database, Option<Index>);
+
+/// The index has the names of keys, which must not be logged.
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 /// What a database says about etcd itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,6 +112,16 @@ pub struct Position {
 /// The keys that exist, in ascending order.
 pub type Keys = BTreeMap<Box<[u8]>, Position>;
 
+/// Like [`Keys`], but without an order, which is faster.
+pub type Index = HashMap<Box<[u8]>, Position>;
+
+/// The keys in the order of their values in the file. Reading those is then mostly sequential.
+pub fn in_file_order(index: &Index) -> Vec<(&[u8], &Position)> {
+    let mut keys = Vec::from_iter(index.iter().map(|(key, position)| (&**key, position)));
+    keys.sort_by_cached_key(|(_, position)| position.offset);
+    keys
+}
+
 /// A change of a key. Neither the key nor the value may be logged.
 #[derive(Default)]
 pub(crate) struct Entry<'a> {
@@ -130,7 +148,13 @@ impl Database {
     ///
     /// [`ReadError::Damaged`], or [`ReadError::Unsupported`] if it is larger than [`FILE_BYTES_MAX`].
     pub fn open(file: File) -> Result<Self, ReadError> {
-        bbolt::Database::open(file).map(Self)
+        Ok(Self(bbolt::Database::open(file)?, None))
+    }
+
+    /// Lists all keys in advance. If that fails, later calls go through the file again, and report it.
+    pub fn with_index(self) -> Self {
+        let index = self.index(&|_| true).ok().map(Cow::into_owned);
+        Self(self.0, index)
     }
 
     pub fn file(&self) -> &File {
@@ -170,15 +194,30 @@ impl Database {
     /// [`ReadError::Damaged`] if an entry can't be decoded, and [`ReadError::Unsupported`] if there are millions of
     /// keys.
     pub fn live(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Keys, ReadError> {
-        self.newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then_some(entry.position)))
+        Ok(match self.index(is_wanted)? {
+            Cow::Owned(wanted) => wanted.into_iter().collect(),
+            Cow::Borrowed(all) => {
+                all.iter().filter(|(key, _)| is_wanted(key)).map(|(key, at)| (key.clone(), *at)).collect()
+            }
+        })
+    }
+
+    /// Like [`Self::live`], but the result may also have keys that aren't wanted.
+    pub fn index(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Cow<'_, Index>, ReadError> {
+        match &self.1 {
+            Some(all) => Ok(Cow::Borrowed(all)),
+            None => self
+                .newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then_some(entry.position)))
+                .map(Cow::Owned),
+        }
     }
 
     /// Passes each entry to `note`, the oldest first. Returns the note on the newest entry of each key, if it has one.
     pub(crate) fn newest<T>(
         &self,
         mut note: impl FnMut(&Entry) -> Result<Option<T>, ReadError>,
-    ) -> Result<BTreeMap<Box<[u8]>, T>, ReadError> {
-        let mut keys = BTreeMap::<Box<[u8]>, T>::new();
+    ) -> Result<HashMap<Box<[u8]>, T>, ReadError> {
+        let mut keys = HashMap::<Box<[u8]>, T>::new();
         let mut bytes = 0;
         self.for_each_change(&mut |entry| {
             let key_bytes = entry.key.len() + BYTES_PER_KEY;
@@ -218,9 +257,9 @@ impl Database {
     ///
     /// Entries come in the order of their revisions.
     pub(crate) fn for_each_live(&self, is_wanted: &dyn Fn(&[u8]) -> bool, visit: &mut Visit) -> Result<(), ReadError> {
-        let live = self.live(is_wanted)?;
+        let live = self.index(is_wanted)?;
         self.for_each_change(&mut |entry| {
-            if live.get(entry.key) == Some(&entry.position) {
+            if live.get(entry.key) == Some(&entry.position) && is_wanted(entry.key) {
                 visit(entry)?;
             }
             Ok(())

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_data::ReadError;
-use etcd_data::database::Database;
+use etcd_data::database::{Database, in_file_order};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -17,6 +17,7 @@ const TEXT_BYTES_MAX: usize = 253;
 /// How many notes about nodes and volumes are kept in memory. Kubernetes supports 5,000 nodes.
 const NOTES_MAX: usize = 300_000;
 const ENCRYPTION_KEYS_MAX: usize = 10;
+const NOTED: [&[u8]; 3] = [b"/registry/minions/", b"/registry/persistentvolumes/", b"/registry/volumeattachments/"];
 
 /// What is in a database. Objects that can't be decoded are only counted.
 ///
@@ -64,8 +65,13 @@ impl Contents {
     pub fn read(database: &Database, until: Timestamp, mut visit: impl FnMut(Key, &[u8])) -> Result<Self, ReadError> {
         let mut contents = Self::default();
         let possible = |time: Option<Timestamp>| time.filter(|time| *time <= until);
-        let keys = database.live(&|_| true)?;
-        for (key, position) in &keys {
+        let index = database.index(&|_| true)?;
+        let mut keys = in_file_order(&index);
+        // The notes on nodes and volumes must not depend on the layout of the file.
+        let mut noted = Vec::from_iter(keys.extract_if(.., |(key, _)| NOTED.iter().any(|it| key.starts_with(it))));
+        noted.sort_unstable_by_key(|(key, _)| *key);
+        keys.append(&mut noted);
+        for &(key, position) in &keys {
             let stored = database.value(position)?;
             if is_system_lease(key) {
                 let stamps = Stamps::of(&stored);
@@ -78,7 +84,7 @@ impl Contents {
         }
         contents.has_leases = contents.written_at.is_some();
         if !contents.has_leases {
-            for position in keys.values() {
+            for (_, position) in &keys {
                 let stamps = Stamps::of(&database.value(position)?);
                 contents.written_at = contents.written_at.max(possible(stamps.created));
             }

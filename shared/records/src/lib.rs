@@ -76,6 +76,7 @@ pub struct Remembered {
     pub blocked_by: Option<String>,
     pub check: Option<Check>,
     pub daily_run: Record<DailyRun>,
+    /// The latest drill, and the latest conclusive one.
     pub drills: Record<Restore>,
     /// With the choice of the last finished restore: see [`Record::accepted`].
     pub accepted: Option<Accepted>,
@@ -270,60 +271,66 @@ impl<'a> Records<'a> {
 
     /// Everything that is remembered about all clusters, except their plans.
     pub async fn all(self) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
-        Ok(self.remembered(&self.items().await?))
+        self.all_and_others(|_, _| {}).await
     }
 
     /// Like [`Self::all`], and also the audit's record of each cluster.
     pub async fn all_with_alerts<T: DeserializeOwned>(
         self,
     ) -> Result<(BTreeMap<ClusterName, Remembered>, BTreeMap<ClusterName, Record<T>>), RecordsError> {
-        let items = self.items().await?;
-        let alerts = items.iter().filter_map(|(key, item)| {
-            let cluster = key.strip_suffix(ALERTS).filter(|_| !key.starts_with('/'))?;
-            Some((cluster.into(), readable(key, item)))
-        });
-        Ok((self.remembered(&items), alerts.collect()))
+        let mut alerts = BTreeMap::new();
+        let add = |key: &str, item: &Item| {
+            let cluster = key.strip_suffix(ALERTS).filter(|_| !key.starts_with('/'));
+            alerts.extend(cluster.map(|cluster| (cluster.into(), readable(key, item))));
+        };
+        Ok((self.all_and_others(add).await?, alerts))
     }
 
-    /// All items, by key.
-    async fn items(self) -> Result<BTreeMap<String, Item>, RecordsError> {
-        match self.place {
-            None => Ok(BTreeMap::new()),
-            Some(RecordsPlace::Table(table)) => {
-                let items = dynamodb::scan(self.aws, table).await?.into_iter();
-                Ok(items.filter_map(|item| Some((item.get(KEY)?.clone(), item))).collect())
-            }
-            Some(RecordsPlace::File(path)) => file::read(path),
-        }
-    }
-
-    fn remembered(self, items: &BTreeMap<String, Item>) -> BTreeMap<ClusterName, Remembered> {
+    /// `other` gets the items of the audit and of the account. Each item is dropped as soon as it is read.
+    async fn all_and_others(
+        self,
+        mut other: impl FnMut(&str, &Item),
+    ) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
-        for (key, item) in items.iter().filter(|(key, _)| !key.ends_with(ALERTS) && !key.starts_with('/')) {
-            let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
-            let remembered = all.entry(cluster.into()).or_default();
-            match topic {
-                "" => {
-                    match parse(key, item) {
-                        Ok(restores) => remembered.restores = restores,
-                        Err(why) => remembered.blocked_by = Some(self.unreadable(key, why).to_string()),
-                    }
-                    remembered.are_restores_unreadable = remembered.restores.entries.is_empty();
-                }
-                CHECK => remembered.check = readable(key, item).entries.pop(),
-                DAILY_RUN => remembered.daily_run = readable(key, item),
-                DRILLS => remembered.drills = readable(key, item),
-                ACCEPTED => remembered.accepted = Some(accepted(key, item)),
-                OUTBOX => remembered.unsent = readable(key, item).entries,
-                BACKUPS => remembered.verifications = verifications(item),
-                _ => {}
+        let mut visit = |key: &str, item: &Item| {
+            if key.ends_with(ALERTS) || key.starts_with('/') {
+                return other(key, item);
             }
+            let (cluster, topic) = key.split_at(key.find('/').unwrap_or(key.len()));
+            self.add(all.entry(cluster.into()).or_default(), topic, key, item);
+        };
+        match self.place {
+            None => {}
+            Some(RecordsPlace::Table(table)) => {
+                dynamodb::scan(self.aws, table, |item| item.get(KEY).into_iter().for_each(|key| visit(key, &item)))
+                    .await?;
+            }
+            Some(RecordsPlace::File(path)) => file::read(path)?.iter().for_each(|(key, item)| visit(key, item)),
         }
         for remembered in all.values_mut() {
             remembered.accepted = self.with_restores(remembered.accepted.take(), &remembered.restores);
             remembered.start_afresh();
         }
-        all
+        Ok(all)
+    }
+
+    fn add(self, remembered: &mut Remembered, topic: &str, key: &str, item: &Item) {
+        match topic {
+            "" => {
+                match parse(key, item) {
+                    Ok(restores) => remembered.restores = restores,
+                    Err(why) => remembered.blocked_by = Some(self.unreadable(key, why).to_string()),
+                }
+                remembered.are_restores_unreadable = remembered.restores.entries.is_empty();
+            }
+            CHECK => remembered.check = readable(key, item).entries.pop(),
+            DAILY_RUN => remembered.daily_run = readable(key, item),
+            DRILLS => remembered.drills = latest_drills(readable(key, item)),
+            ACCEPTED => remembered.accepted = Some(accepted(key, item)),
+            OUTBOX => remembered.unsent = readable(key, item).entries,
+            BACKUPS => remembered.verifications = verifications(item),
+            _ => {}
+        }
     }
 
     /// Deletes all records of a cluster from the table.
@@ -430,12 +437,21 @@ fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
     let stored: Value = item.get(RECORD).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
     let is_known = has_our_format(&stored) || key.ends_with(ALERTS) && stored["format"] == ALERTS_FORMAT;
     let entries = stored["entries"].as_array().filter(|_| is_known).into_iter().flatten();
+    let mut entries = Vec::from_iter(entries.filter_map(|entry| T::deserialize(entry).ok()));
+    entries.shrink_to_fit();
     Record {
         key: key.to_owned(),
         version: item.get(VERSION).cloned().unwrap_or_default(),
         leased_until: Deserialize::deserialize(&stored["leased_until"]).ok(),
-        entries: entries.filter_map(|entry| T::deserialize(entry).ok()).collect(),
+        entries,
     }
+}
+
+fn latest_drills(mut drills: Record<Restore>) -> Record<Restore> {
+    let latest = drills.entries.pop();
+    let is_needed = !latest.as_ref().is_some_and(Restore::is_conclusive);
+    let conclusive = drills.entries.into_iter().rfind(|drill| is_needed && drill.is_conclusive());
+    Record { entries: conclusive.into_iter().chain(latest).collect(), ..drills }
 }
 
 fn accepted(key: &str, item: &Item) -> Accepted {

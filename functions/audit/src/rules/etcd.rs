@@ -93,7 +93,8 @@ impl Read<'_> {
 ///
 /// kops goes on making good backups then. Test: `test_the_alarm_nospace_is_critical_until_a_backup_lacks_it`.
 pub fn etcd_is_full(cluster: &AuditedCluster) -> Option<Finding> {
-    let newest = cluster.backups.iter().find_map(|backup| match cluster.verification(&backup.id)? {
+    let backups = cluster.backups();
+    let newest = backups.iter().find_map(|backup| match cluster.verification(&backup.id)? {
         Verification::Good(metadata) => Some((backup, metadata)),
         _ => None,
     });

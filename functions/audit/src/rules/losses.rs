@@ -43,7 +43,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     }
     if health.all_members().all(|member| member.volume.is_none()) {
         let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
-        return vec![all_lost(cluster, message, next_step, None).obstacle_if(cluster.backups.is_empty())];
+        return vec![all_lost(cluster, message, next_step, None).obstacle_if(cluster.backups().is_empty())];
     }
     health
         .etcd_clusters()
@@ -53,7 +53,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
 
 /// A lost cluster is news again if its backups go, too, or if it is deleted with its private keys.
 fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<Cause>) -> Finding {
-    let has_no_backup = cluster.backups.is_empty() && !cluster.has_unlisted_backups;
+    let has_no_backup = cluster.backups().is_empty() && !cluster.has_unlisted_backups;
     let cause = if has_no_backup { Some(Cause::Refusal(ErrorKind::NoBackup)) } else { cause };
     Finding { cause, ..Finding::critical(Kind::VolumeMissing, message, next_step).data_loss_if(true) }
 }
@@ -70,7 +70,7 @@ fn of_etcd_cluster(
     let is_data_loss = etcd_cluster.is_main() && !cluster.health.has_proven_quorum(etcd_cluster);
     // No check is recorded without volumes of main and autoscaling groups, so the last one may still say "restorable".
     // Without a backup, the verdict has a finding of its own.
-    let is_obstacle = matches!(cluster.health.state(), ClusterState::Deleted(_)) && !cluster.backups.is_empty();
+    let is_obstacle = matches!(cluster.health.state(), ClusterState::Deleted(_)) && !cluster.backups().is_empty();
     let finding = |message: String| {
         let finding = Finding::critical(Kind::VolumeMissing, message, next_step.clone());
         finding.data_loss_if(is_data_loss).obstacle_if(is_obstacle)
@@ -126,11 +126,12 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
 
 /// A sentence on what is left to restore from, and a line on the long lock.
 fn backups(cluster: &AuditedCluster) -> String {
-    let Some(newest) = cluster.backups.first() else {
+    let backups = cluster.backups();
+    let Some(newest) = backups.first() else {
         let is_unread = cluster.has_unlisted_backups;
         return if is_unread { "Its backups can't be read." } else { "No backup of it was found." }.to_owned();
     };
-    let (backups, lock) = (count(cluster.backups.len(), "backup"), long_lock(cluster).unwrap_or_default());
+    let (backups, lock) = (count(backups.len(), "backup"), long_lock(cluster).unwrap_or_default());
     format!("It has {backups}, the newest from {}.{lock}", utc(newest.at))
 }
 

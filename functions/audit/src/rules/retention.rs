@@ -116,7 +116,7 @@ fn most_are_gone(context: &Context, cluster: &AuditedCluster, gone: &[Gone]) -> 
     let gone = gone.iter().filter(|one| one.kind == ScheduleKind::Daily && one.member.is_main()).collect_vec();
     let found_at = gone.first()?.found_at;
     let runs = &cluster.ledger.books.get(&ScheduleKind::Daily)?.runs;
-    let promised = runs.values().flat_map(|run| &run.snapshots).filter(|(_, member)| member.is_main());
+    let promised = runs.values().flat_map(|run| run.snapshots.iter()).filter(|(_, member)| member.is_main());
     let unlocked = promised.filter(|(id, _)| !context.account.locks.contains_key(id)).count();
     // A run before the second audit would end the finding before it is sent.
     let has_new_run = Runs::of_main(cluster).taken.last().is_some_and(|run| *run >= found_at + AUDITED_EVERY);

@@ -15,7 +15,6 @@ use itertools::Itertools;
 use jiff::Timestamp;
 
 use super::deadlines::with_effect;
-use crate::account::is_found;
 use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
 use crate::context::Context;
@@ -68,7 +67,7 @@ pub fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option
     }
     // `snapshot_tag_wrong` has some of them.
     let corrections = cluster.volumes().flat_map(|volume| snapshot_corrections(context, volume));
-    let corrected = BTreeSet::from_iter(corrections.filter(|(one, _)| !is_found(one)).map(|(one, _)| &one.id));
+    let corrected = BTreeSet::from_iter(corrections.filter(|(one, _)| !context.is_found(one)).map(|(one, _)| &one.id));
     disowned.retain(|(snapshot, _)| !corrected.contains(&snapshot.id));
     let by_fix = disowned.iter().map(|(one, key)| (tags_for_member(cluster, one, key), &one.id)).into_group_map();
     let keys = by_fix.keys().flat_map(|(right, foreign)| right.keys().chain(foreign)).cloned().sorted().dedup();
@@ -114,7 +113,7 @@ pub fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
 }
 
 fn is_new_and_hidden(context: &Context, snapshot: &Snapshot) -> bool {
-    snapshot.started >= context.due_run && !is_found(snapshot)
+    snapshot.started >= context.due_run && !context.is_found(snapshot)
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
@@ -139,17 +138,17 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
     }
     let is_ours = |one: &Snapshot| context.schedules.iter().any(|schedule| one.schedule() == Some(schedule.name));
     let is_gone = |schedule: &str| our_schedule(policy.details.schedules(), schedule).is_none();
-    let is_checked = |one: &Snapshot| is_ours(one) || (one.schedule().is_some_and(is_gone) && !is_found(one));
+    let is_checked = |one: &Snapshot| is_ours(one) || (one.schedule().is_some_and(is_gone) && !context.is_found(one));
     let checked = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_checked(one));
     let mut seen_schedules = BTreeSet::new();
     let mut corrections = Vec::new();
     for (index, &snapshot) in checked.sorted_by_key(|one| one.started).rev().enumerate() {
-        let (is_newest, is_found) = (index == 0, is_found(snapshot));
+        let (is_newest, is_found) = (index == 0, context.is_found(snapshot));
         let is_newest_of_schedule = seen_schedules.insert(snapshot.schedule());
         if !is_found && may_have_been_unused(context, volume, snapshot.started) {
             continue;
         }
-        let mut right = tags_to_copy(volume, snapshot);
+        let mut right = tags_to_copy(context, volume, snapshot);
         if is_found && !is_newest {
             // Don't overwrite its member, or a `Name` such as "before the upgrade". The role tag is never such a label.
             let would_overwrite = |key: &str| key.starts_with(ETCD) || snapshot.tags.contains_key(key);
@@ -168,7 +167,7 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
 }
 
 /// Those of kops's four tags in which a snapshot differs from its volume, if the volume's value is the right one.
-fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
+fn tags_to_copy(context: &Context, volume: &Volume, snapshot: &Snapshot) -> Tags {
     // kops's other tags aren't compared, because an upgrade adds them to the volume.
     let is_compared = |key: &str| [CLUSTER, NAME, ROLE_MASTER].contains(&key) || key.starts_with(ETCD);
     let member = |value| parse_members(value).map(|(member, _)| member);
@@ -180,7 +179,7 @@ fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
             // The list of members may have changed since, and `--copy` needs the snapshot's own.
             Some(own) if key.starts_with(ETCD) && member(own) == member(value) => false,
             // A schedule may have added another cluster's name. With the etcd tag, this would become that one's backup.
-            Some(_) if key != NAME && !is_found(snapshot) => fit_together(&volume.tags),
+            Some(_) if key != NAME && !context.is_found(snapshot) => fit_together(&volume.tags),
             Some(_) => fit_together(&volume.tags) && !fit_together(&snapshot.tags),
             None if key == NAME || key == ROLE_MASTER => fit_together(&volume.tags),
             None => true, // `is_member_unclear` has checked the cluster and the etcd tag.

@@ -1,4 +1,4 @@
-//! What the audit itself needs: a cluster, and its records.
+//! What the audit itself needs: a cluster, not too many of them, and its records.
 
 use etcd_backup_core::advice::advice;
 
@@ -7,6 +7,9 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 use crate::sight::{Source, is_blind};
+
+/// The functions have the memory and the time for so many clusters: see `make bench ONLY='large_audit morning'`.
+const CLUSTERS_MAX: usize = 500;
 
 /// A stack or a pipeline in the wrong Region would otherwise pass for ever.
 pub fn cluster_missing(context: &Context) -> Option<Finding> {
@@ -20,6 +23,16 @@ pub fn cluster_missing(context: &Context) -> Option<Finding> {
         // A stack may be deployed before its first cluster.
         Finding::warning(Kind::ClusterMissing, message, "Deploy the stack in the account and Region of your clusters.")
     })
+}
+
+pub fn too_many_clusters(context: &Context) -> Option<Finding> {
+    let count = Some(context.clusters.len()).filter(|count| *count > CLUSTERS_MAX && !context.settings.is_local())?;
+    let message = format!(
+        "The stack looks after {count} clusters, and supports {CLUSTERS_MAX}. With more, checks and locks may be late, \
+         and the audit may run out of memory."
+    );
+    let next_step = "Exclude the clusters that need no backups, or move clusters to another account.";
+    Some(Finding::warning(Kind::TooManyClusters, message, next_step))
 }
 
 pub fn records_unreadable(context: &Context) -> Option<Finding> {

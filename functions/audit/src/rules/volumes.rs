@@ -164,7 +164,7 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     tags.extend(lost_target_tag(context, volume).cloned());
     // If all volumes have lost a tag, only their snapshots show it. kops itself drops the tag of the old role.
     let mut earlier = Tags::new();
-    earlier.extend(context.taken_of(&volume.id).iter().flat_map(|one| Tags::clone(&one.tags)));
+    earlier.extend(context.taken_of(&volume.id).iter().map(|one| &one.tags).dedup().flat_map(|tags| Tags::clone(tags)));
     earlier.retain(|key, _| key != ROLE_MASTER || !tags.contains_key(ROLE_CONTROL_PLANE));
     let wrong = WrongTags::find(&tags, others, &earlier)?;
     let (name, problem, next_step, cause) = match member_question(volume) {

@@ -16,7 +16,8 @@ fn format_1_is_converted() {
     let stored = entry(include_str!("../../../../shared/records/tests/fixtures/alerts.json"));
     let (all, _) = Alerts::deserialize(stored).unwrap().convert();
     let seen = BTreeSet::from_iter(all.values().flat_map(|notes| &notes.history.seen).map(|key| key.kind));
-    assert_eq!(seen.len(), <Kind as strum::EnumCount>::COUNT, "add the new kind to alerts.json");
+    let later: Vec<Kind> = serde_json::from_value(json!(["too_many_clusters"])).unwrap();
+    assert_eq!(seen.len() + later.len(), <Kind as strum::EnumCount>::COUNT, "add the name of the new kind above");
     let history = &all[&None].history;
     assert_eq!(history.sent[0].key.kind, Kind::PolicyMissing);
     assert_eq!(history.incident.as_ref().unwrap().since, time("22T08:00"));

@@ -6,28 +6,20 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use etcd_backup_aws::log;
-use etcd_backup_aws::sns::Alert;
-use etcd_backup_aws::{Aws, ec2};
+use etcd_backup_aws::{Aws, ec2, log};
 use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::tags::UNUSED;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{
-    Action, CancelReason, IdleEnd, Leftovers, Problem, Record, Restore, Stage, Status, Step,
-};
-use etcd_backup_core::shell::Shell;
-use etcd_backup_core::state::ClusterState;
-use etcd_backup_records::Outbox;
+use etcd_backup_core::restore::{CancelReason, IdleEnd, Leftovers, Problem, Record, Restore, Stage, Step};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
+use super::alerts::announce;
 use super::{act, step, write};
 use crate::context::Context;
 use crate::inventory::Inventory;
 use crate::obstacles;
-use crate::report::Report;
 
 /// How long the lease lasts after each write. If an invocation is killed, the next one resumes within a minute.
 const LEASE: SignedDuration = SignedDuration::from_secs(50);
@@ -349,63 +341,4 @@ fn leftovers_in_record(restore: &Restore) -> Leftovers {
         left.snapshots.extend(restore.volumes.values().filter_map(|new| new.snapshot.clone()));
     }
     left
-}
-
-/// Tells people that the latest restore has begun, while they can still cancel it, and which one it has replaced.
-pub async fn announce_start(context: Context<'_>, record: &Record<Restore>, replaced: Option<RestoreId>) {
-    if let Some(replaced) = replaced.and_then(|id| record.find(&id)) {
-        publish(context, status_for_alert(context, record, replaced, None), "was replaced by another one").await;
-    }
-    if let Some(restore) = record.latest() {
-        publish(context, status_for_alert(context, record, restore, None), "has begun").await;
-    }
-}
-
-/// Sends the status of the latest restore to the alert topic. Whoever began it may no longer look.
-pub async fn announce(context: Context<'_>, record: &Record<Restore>) {
-    let Some(restore) = record.latest() else {
-        return;
-    };
-    let (state, _) = context.current_state(restore.plan.cluster()).await;
-    let status = status_for_alert(context, record, restore, Some(&state));
-    if restore.is_drill {
-        // The audit reports a failed drill. This line is the evidence for auditors.
-        let cluster = &status.cluster;
-        let drill = &status.restore_id;
-        let backup = &status.backup.id;
-        let passed = status.stage == Stage::Done;
-        let problem = status.problem.map(String::from);
-        return tracing::info!(%cluster, %drill, %backup, passed, seconds = status.seconds, problem, "drill ended");
-    }
-    let what = match (restore.stage, restore.healthy) {
-        (Stage::Replaced, _) => "was replaced by another one",
-        (Stage::Done, Some(false)) => "is done, but etcd may not be healthy",
-        (Stage::Done, _) => "is done",
-        (Stage::Cancelled, _) => "was cancelled",
-        _ if restore.is_running() => "takes unusually long",
-        _ => "has a problem",
-    };
-    publish(context, status, what).await;
-}
-
-fn status_for_alert(
-    context: Context<'_>,
-    record: &Record<Restore>,
-    restore: &Restore,
-    state: Option<&ClusterState>,
-) -> Status {
-    // Those who read an alert don't have the profile of the person who began the restore, and may lack the command.
-    let shell = &Shell { has_events: true, ..Shell::new(context.shell.region.clone()) };
-    Report { shell, ..context.report(Action::Status) }.of_restore(record, restore, state)
-}
-
-async fn publish(context: Context<'_>, status: Status, what: &str) {
-    let alert = Alert {
-        subject: format!("The restore of {} {what}", status.cluster),
-        text: status.text,
-        next_steps: Vec::new(),
-    };
-    if let Err(error) = Outbox::of_restores(context.aws, context.settings, &status.cluster).send(&alert).await {
-        tracing::warn!("{error}");
-    }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use backon::Retryable;
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::ebs::{CALLS_MAX, Ebs, UNTIL_TAGS_COUNT};
+use etcd_backup_aws::ebs::{CALLS_MAX, Contents, Ebs, UNTIL_TAGS_COUNT};
 use etcd_backup_backups::file::{Hasher, sha256};
 use etcd_backup_backups::{BlocksChecksum, Catalog, EbsReader, OpenBackup, OpenError, run_blocking};
 use etcd_backup_core::backup::{BackupError, Source};
@@ -170,6 +170,7 @@ async fn snapshot(
     let make_blocks = run_blocking(move || {
         let mut checksum = BlocksChecksum::default();
         let written = cluster.write_volume(index, size_gib, &database, &mut |index, block| {
+            let block = Contents::new(block);
             checksum.add(index, &block);
             sender.blocking_send((index, block)).map_err(|_| io::Error::other("nobody sends the blocks any more"))
         });

@@ -11,7 +11,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, MemberKey, VolumeId};
 use etcd_backup_core::restore::{NewVolume, Plan, Problem, Replacement, Restore, Warning};
 use etcd_backup_core::settings::Settings;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 
 use super::situation::Situation;
 use crate::tags;
@@ -23,13 +23,15 @@ const LISTED_AFTER_DELETION: Duration = Duration::from_secs(10);
 /// volumes may be moved. The plan gets a warning about the tags that it drops, or must keep.
 pub async fn check_volumes(aws: &Aws, plan: &mut Plan, situation: &Situation<'_>) -> Result<(), Problem> {
     let settings = situation.settings;
-    let mut restore = Restore::new(plan.clone(), plan.made_at);
+    let restore = Restore::new(plan.clone(), plan.made_at);
+    let answers = restore.plan.new_volumes().map(|(key, _)| with_demanded_tags(aws, &restore, key, settings));
+    let answers = join_all(Vec::from_iter(answers)).await;
     let (mut dropped, mut demanded) = (BTreeSet::new(), BTreeSet::new());
-    for (key, new) in plan.new_volumes() {
-        let is_demanded = keep_demanded_tags(aws, &mut restore, key, settings).await?;
-        if is_demanded { &mut demanded } else { &mut dropped }.extend(new.dropped_tags.keys().cloned());
+    for ((key, new), answer) in restore.plan.new_volumes().zip(answers) {
+        let changed = answer?;
+        if changed.is_some() { &mut demanded } else { &mut dropped }.extend(new.dropped_tags.keys().cloned());
+        plan.members.extend(changed.map(|member| (key.clone(), member)));
     }
-    *plan = restore.plan;
     plan.warnings.extend((!dropped.is_empty()).then(|| Warning::TagsDropped(dropped.into_iter().collect())));
     plan.warnings.extend((!demanded.is_empty()).then(|| Warning::TagsDemanded(demanded.into_iter().collect())));
     // A drill never gets as far as these tags. The new volumes don't exist yet, so the old ones stand in for them.
@@ -60,15 +62,15 @@ async fn is_gone(aws: &Aws, id: &VolumeId) -> bool {
 
 /// Gives the dropped tags to a member's new volume, or to the snapshot for its rollback, if EC2 refuses it without them.
 ///
-/// Returns whether it has done so.
-async fn keep_demanded_tags(
+/// Returns the member if it has done so.
+async fn with_demanded_tags(
     aws: &Aws,
-    restore: &mut Restore,
+    restore: &Restore,
     key: &MemberKey,
     settings: &Settings,
-) -> Result<bool, Problem> {
+) -> Result<Option<Replacement>, Problem> {
     let planned = restore.plan.members[key].clone();
-    let Some(new) = &planned.new else { return Ok(false) };
+    let Some(new) = &planned.new else { return Ok(None) };
     let may_help =
         |answer: &Result<(), AwsError>| !new.dropped_tags.is_empty() && answer.as_ref().is_err_and(ec2::is_forbidden);
     let create = async |new: &NewVolume| {
@@ -82,18 +84,17 @@ async fn keep_demanded_tags(
     } else {
         created.map_err(Problem::CreationRefused)?;
         let Some(old) = planned.old.first().filter(|_| key.is_main() && !new.dropped_tags.is_empty()) else {
-            return Ok(false);
+            return Ok(None);
         };
         let mut tags = tags::of_rollback(key, restore, settings);
         let is_refused = may_help(&ec2::may_create_snapshot(aws, old, &tags).await);
         tags.extend(new.dropped_tags.clone());
         if !is_refused || ec2::may_create_snapshot(aws, old, &tags).await.is_err() {
-            return Ok(false);
+            return Ok(None);
         }
         with_all.rollback_needs_dropped_tags = true;
     }
-    restore.plan.members.insert(key.clone(), Replacement { new: Some(with_all), ..planned });
-    Ok(true)
+    Ok(Some(Replacement { new: Some(with_all), ..planned }))
 }
 
 /// A warning if the new volumes get a KMS key that can't be used. A backup of kops can be read without that key.

@@ -6,7 +6,7 @@ use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::selection::Survey;
 use etcd_backup_kubernetes::undelete::is_being_deleted;
 use etcd_data::ReadError;
-use etcd_data::database::{Database, Position};
+use etcd_data::database::{Database, Position, in_file_order};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -111,19 +111,26 @@ impl Difference {
     /// The objects whose deletion has begun come first, because that may be the cause of the other differences.
     pub fn between(databases: [&Database; 2], is_wanted: &dyn Fn(&Key) -> bool) -> Result<Vec<Self>, ReadError> {
         let is_wanted = |key: &[u8]| Key::parse(key).is_some_and(|key| is_wanted(&key));
-        let [before, after] = databases.map(|database| database.live(&is_wanted));
+        let [before, after] = databases.map(|database| database.index(&is_wanted));
+        let (before, after) = (before?, after?);
+        let mut different = Vec::from_iter(before.keys().filter(|key| !after.contains_key(*key)).map(|key| &**key));
+        for (key, position) in in_file_order(&after).into_iter().filter(|(key, _)| is_wanted(key)) {
+            match before.get(key) {
+                Some(old) if databases[0].value(old)? == databases[1].value(position)? => {}
+                _ => different.push(key),
+            }
+        }
         let (mut begun, mut others) = (Vec::new(), Vec::new());
-        for both in before?.into_iter().merge_join_by(after?, |one, other| one.0.cmp(&other.0)) {
-            let positions = both.as_ref().map_any(|one| one.1, |other| other.1).left_and_right().into();
-            let difference = Self { key: both.into_left().0, positions };
+        for key in different.into_iter().filter(|key| is_wanted(key)).sorted_unstable() {
+            let positions = [&before, &after].map(|index| index.get(key).copied());
+            let difference = Self { key: key.into(), positions };
             let versions = difference.read(databases)?;
-            let is_replaced = match &versions {
-                [Some(old), Some(new)] if old.stored == new.stored => continue,
-                versions => is_replaced(versions),
-            };
             let has_begun = matches!(&versions, [Some(_), Some(new)] if is_being_deleted(&new.stored));
             let list = if has_begun { &mut begun } else { &mut others };
-            list.extend(split(is_replaced, positions).map(|positions| Self { key: difference.key.clone(), positions }));
+            list.extend(
+                split(is_replaced(&versions), positions)
+                    .map(|positions| Self { key: difference.key.clone(), positions }),
+            );
         }
         begun.append(&mut others);
         Ok(begun)

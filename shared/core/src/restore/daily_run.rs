@@ -36,6 +36,9 @@ pub struct DailyRun {
     /// Whether the snapshots of root volumes still have to be cleaned up: the cluster is parked, or AWS has failed.
     #[serde(default)]
     pub awaits_clean_up: bool,
+    /// Whether the run's drill waits until the other clusters have their checks.
+    #[serde(default)]
+    pub awaits_drill: bool,
     /// Why the last clean-up has left some.
     #[serde(default)]
     pub clean_up_failure: Option<String>,

@@ -23,6 +23,8 @@ pub const CREATED: &str = "control/etcd-cluster-created";
 pub const SPEC: &str = "control/etcd-cluster-spec";
 /// The end of the path of the file that etcd-manager writes when a backup is complete.
 pub const BACKUP: &str = "/_etcd_backup.meta";
+/// The end of the path of a backup's database.
+pub const BACKUP_DATA: &str = "/etcd.backup.gz";
 /// The functions may only list backup stores whose path has this.
 pub const BACKUPS: &str = "/backups/etcd/";
 /// The end of the path of a command.
@@ -38,7 +40,7 @@ pub struct BackupStore {
     pub etcd_cluster: EtcdClusterName,
     /// Usually `<state store>/<cluster>/backups/etcd/<etcd cluster>`.
     pub location: S3Prefix,
-    /// The paths of the files in it.
+    /// The paths of the files in it, without the [`BACKUP_DATA`] of complete backups.
     pub files: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,

@@ -90,13 +90,13 @@ impl Replay {
         let mut order = 0_u64..;
         let live = base.newest(|entry| {
             let &Entry { created, number, lease, position: value, .. } = entry;
-            let version = Version { revision: value.revision, created, number, lease, value, ..Version::default() };
-            Ok((!entry.is_deletion).then_some((order.next(), version)))
+            Ok((!entry.is_deletion).then_some((order.next(), created, number, lease, value)))
         })?;
         let mut live = Vec::from_iter(live);
-        live.sort_unstable_by_key(|(_, (order, _))| *order);
-        for (key, (_, version)) in live {
-            replay.add(Version { key: key.into(), ..version })?;
+        live.sort_unstable_by_key(|(_, (order, ..))| *order);
+        for (key, (_, created, number, lease, value)) in live {
+            let revision = value.revision;
+            replay.add(Version { key: key.into(), revision, created, number, lease, value, previous: None })?;
         }
         Ok(replay)
     }

@@ -1,0 +1,67 @@
+//! The clusters that the schedule works on.
+
+use std::collections::BTreeMap;
+
+use etcd_backup_aws::{control_plane, ec2};
+use etcd_backup_core::cluster::tags::{ETCD, owner};
+use etcd_backup_core::cluster::{Cluster, Volume};
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::restore::DailyRun;
+use etcd_backup_records::Remembered;
+use jiff::Timestamp;
+
+use crate::context::Context;
+
+/// What EC2 shows of a cluster.
+#[derive(Default)]
+pub struct Found {
+    /// Those of `main`.
+    pub volumes: Vec<Volume>,
+    pub is_off: bool,
+    /// Whether its autoscaling groups want no control-plane node.
+    is_stopped: bool,
+}
+
+impl Found {
+    pub fn is_running(&self) -> bool {
+        !self.is_stopped && self.volumes.iter().any(|volume| volume.attachment.is_some())
+    }
+
+    /// Notes in a daily run what the audit can't see later.
+    pub fn note(&self, run: &mut DailyRun, now: Timestamp) {
+        run.reviewed_at = now;
+        run.is_off = self.is_off || run.is_off && self.volumes.is_empty();
+        if self.is_stopped {
+            run.stopped_at = Some(now);
+        }
+    }
+}
+
+/// The clusters that exist. A lost one only has autoscaling groups.
+pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
+    let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
+    let (volumes, with_groups) =
+        tokio::try_join!(ec2::volumes(context.aws, etcd_tag), control_plane::clusters(context.aws))?;
+    let with_groups =
+        with_groups.into_iter().map(|(name, nodes)| (name, Found { is_stopped: nodes == 0, ..Found::default() }));
+    let mut clusters = BTreeMap::from_iter(with_groups);
+    for volume in volumes {
+        if let Some((cluster, _)) = owner(&volume.tags) {
+            clusters.entry(cluster).or_default().volumes.push(volume);
+        }
+    }
+    for (name, found) in &mut clusters {
+        found.is_off = Cluster::find(name, &found.volumes, []).is_off();
+    }
+    Ok(clusters)
+}
+
+/// When nodes have attached the volumes of a restore that the stack doesn't know.
+///
+/// The volumes are some minutes older, and kops goes on backing up the old etcd meanwhile.
+pub fn unknown_restore_started_at(cluster: &ClusterName, remembered: &Remembered, found: &Found) -> Option<Timestamp> {
+    let created_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []))?;
+    let attached_at = found.volumes.iter().filter_map(|volume| Some(volume.attachment.as_ref()?.since)).min();
+    Some(attached_at.unwrap_or(created_at))
+}
