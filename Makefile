@@ -8,6 +8,8 @@ SHELL := bash
 
 FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
+# The Python files that mypy checks.
+TYPED := $(addprefix tools/bench/,breadth.py measuring.py scale.py) tests/harness/large_account.py
 # A distribution's Python is built with optimizations, and needs a third less time than pyenv's.
 BASE_PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib; print("/usr/bin/python3")' 2>/dev/null || echo python3)
 PIP := $(PYTHON) -m pip --disable-pip-version-check
@@ -35,8 +37,8 @@ demo playground picture: .venv/installed
 
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'
-test: ## Before a commit: the usual case of every feature, 7 to 10 minutes. While you edit: cargo test, 1 minute
-test-all: ## In CI: also the slow tests. With the build and lint, .ci/run takes 37 to 78 minutes
+test: ## Before a commit: the usual case of every feature. While you edit: cargo test
+test-all: ## In CI: also the slow tests
 test test-all: .venv/installed .venv-sam/installed
 	cargo build --locked --all-targets
 	cargo test --locked --quiet
@@ -46,7 +48,7 @@ test test-all: .venv/installed .venv-sam/installed
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part
 	cargo build --locked --release
-	SIZE=$(SIZE) PYTHONPATH=tests $(PYTHON) tools/bench/bench.py $(ONLY)
+	SIZE=$(SIZE) BEFORE=$(BEFORE) ACCOUNT=$(ACCOUNT) PYTHONPATH=tests $(PYTHON) tools/bench/bench.py $(ONLY)
 
 .PHONY: acceptance
 acceptance: .venv/installed ## Destroy and restore a throwaway cluster in a real account; needs CLUSTER=name ACCOUNT=id
@@ -59,6 +61,7 @@ lint: .venv/installed .venv-sam/installed .venv-checkov/installed ## Check forma
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --workspace --document-private-items
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
+	MYPYPATH=tests:tools/bench .venv/bin/mypy --strict --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy $(TYPED)
 	@mkdir -p target
 	$(SAM_ENVIRONMENT) python deployment/package.py --template >target/template.json
 	$(SAM_ENVIRONMENT) cfn-lint template.yaml target/template.json deployment/replica.yaml
@@ -73,7 +76,7 @@ docs: .venv/installed ## Write the real output of the commands to the pages
 	UPDATE_SNAPSHOTS=1 $(PYTHON) -m pytest -q -rs tests/docs/test_output.py
 
 .PHONY: package
-package: .venv-sam/installed ## Build the stack's archive and the command for Linux on x86-64, in dist/
+package: .venv-sam/installed ## Build the stack's archive and the CLI for Linux on x86-64, in dist/
 	@# These are large, and nothing else needs them.
 	@$(call install,.venv-sam,cargo-lambda==1.9.2 ziglang==0.17.1)
 	$(SAM_ENVIRONMENT) cargo lambda build --locked --release --x86-64 --output-format zip $(FUNCTIONS:%=--bin %) --bin etcd-backup

@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -28,6 +28,7 @@ from unittest.mock import patch
 
 import pytest
 
+from breadth import breadth
 from harness import lambda_runtime, large_database
 from harness.aws import SCHEDULED_EVENT, Aws
 from harness.command import Command
@@ -38,6 +39,8 @@ from harness.history import snapshot_of
 from harness.images import put_on
 from harness.small_disk import small_disk
 from harness.terraform import start_terraform
+from measuring import RELEASE, cost_of, peak_kib, programs_in, report, report_target, seconds
+from scale import daily_runs, large_audit, morning
 
 # `EphemeralStorage` of the function restore in template.yaml.
 LAMBDA_DISK_MIB = 10240
@@ -139,6 +142,27 @@ def restore(aws: Aws) -> None:
         assert answer.get("stage") == "done", answer
         written = sum(call.operation == "PutSnapshotBlock" for call in aws.calls) // 2
         report(f"restore{' --local' if refusal else ''}: three members, {written} MiB written", duration, peak)
+
+
+def restore_cpu(aws: Aws) -> None:
+    """The CPU time of a plan and of its restore. `BEFORE` is the folder with the programs of another release build."""
+    (size, size_bytes), before, times = database_size(), os.environ.get("BEFORE"), []
+    with tempfile.TemporaryDirectory() as directory, patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)):
+        image = large_database.volume(Path(directory), size_bytes)
+        for folder in [RELEASE, Path(before).absolute()] if before else [RELEASE]:
+            aws.reset()
+            event = {"cluster": lost_cluster(aws, image).name}
+            with programs_in(folder):
+                with cost_of(aws) as plan:
+                    aws.invoke("restore", {**event, "action": "plan"})
+                with cost_of(aws) as whole:
+                    assert aws.restore(event)["stage"] == "done"
+            print(f"restore_cpu: {size}, {'this build' if folder == RELEASE else before}")
+            report("  a plan", plan.cpu_seconds)
+            report("  a restore of three members", whole.cpu_seconds)
+            times.append((plan.cpu_seconds, whole.cpu_seconds))
+    for what, (now, then) in zip(("a plan", "a restore"), zip(*times, strict=True), strict=True) if before else []:
+        report_target(f"{what}, ratio", now / then, 1 / 2)
 
 
 def file(aws: Aws) -> None:
@@ -247,7 +271,8 @@ def audit(aws: Aws) -> None:
         durations += [seconds(aws.invoke, "audit", {}) for _ in range(4)]
         report("audit: 10,002 volumes with 140,028 snapshots", statistics.median(durations), peak)
         print(f"  it made {calls} calls for {len(snapshots) // 1000 + 1} pages of snapshots")
-        report_python("  only reading them with boto3", aws, AUDIT_BY_BOTO3)
+        by_boto3 = report_python("  only reading them with boto3", aws, AUDIT_BY_BOTO3)
+        report_target("ratio", statistics.median(durations) / by_boto3, 1 / 10)
 
 
 def velero(aws: Aws, snapshots: int = 200_000) -> None:
@@ -296,15 +321,15 @@ def objects(_: Aws) -> None:
     report(f"objects: {Path(etcd).name} snapshot restore, {before.stat().st_size / 1e6:.0f} MB", limit, peak)
     one = ["deployment/web", "-n", large_database.namespace(7), "-o", "yaml"]
     for what, factor, arguments, is_right in (
-        ("get", 1, ["get", before], lambda text: "Deployment" in text),
-        ("get of one object", 1, ["get", before, *one], lambda text: "kind: Deployment" in text),
-        ("diff", 3, ["diff", before, after, "-o", "json"], lambda text: len(json.loads(text)["changes"]) > 1000),
-        ("diff --patch", 3, ["diff", before, after, "--patch"], lambda text: text.count("web:2") >= 1000),
+        ("get", 1 / 3, ["get", before], lambda text: "Deployment" in text),
+        ("get of one object", 1 / 3, ["get", before, *one], lambda text: "kind: Deployment" in text),
+        ("diff", 1 / 2, ["diff", before, after, "-o", "json"], lambda text: len(json.loads(text)["changes"]) > 1000),
+        ("diff --patch", 1 / 2, ["diff", before, after, "--patch"], lambda text: text.count("web:2") >= 1000),
     ):
         duration, peak, printed = fastest_run(command, *arguments)
         assert is_right(printed), printed[:1000]
-        verdict = "within" if duration <= factor * limit and peak * 1024 < 200e6 else "NOT WITHIN"
-        report(f"  {what}: ratio {duration / limit:.2f}, {verdict} {factor} and 200 MB", duration, peak)
+        report(f"  {what}", duration, peak)
+        report_target("ratio", duration / limit, factor)
 
 
 def replay(aws: Aws, megabytes: int = 500, log_megabytes: int = 320) -> None:
@@ -346,8 +371,9 @@ def replay(aws: Aws, megabytes: int = 500, log_megabytes: int = 320) -> None:
     assert at - timedelta(seconds=25) <= renewed <= at, (renewed, at)
     print(f"replay: processor time with a log of {log_megabytes} MB on a database of {megabytes} MB")
     report("  get, which reads one snapshot", plain, plain_peak)
-    verdict = "within" if peak * 1024 < 300e6 else "NOT WITHIN"
-    report(f"  get --at: {duration / plain:.2f} times as long, {verdict} 300 MB", duration, peak)
+    report("  get --at", duration, peak)
+    report_target("ratio", duration / plain, 2)
+    report_target("MiB", peak / 1024, 267)
 
 
 def history(aws: Aws) -> None:
@@ -405,45 +431,27 @@ def page(call: Call, name: str, items: list[str]) -> Answer:
     return Answer(200, {"Content-Type": "text/xml;charset=UTF-8"}, text.encode())
 
 
-def seconds(action: Callable[..., Any], *arguments: Any) -> float:
-    began = time.perf_counter()
-    action(*arguments)
-    return time.perf_counter() - began
-
-
-def peak_kib(aws: Aws, name: str) -> int:
-    """The peak memory of a function's process."""
-    processes = [running._process for running in aws.functions.values() if running.name == name]
-    statuses = [Path(f"/proc/{process.pid}/status").read_text() for process in processes]
-    return max(int(status.partition("VmHWM:")[2].split()[0]) for status in statuses)
-
-
-def report(what: str, duration: float, peak_kib: int | None = None) -> None:
-    print(f"{what:60} {duration:8.2f} s", f"{peak_kib / 1024:8.0f} MiB" if peak_kib else "")
-
-
-def report_python(what: str, aws: Aws, script: str, *arguments: str) -> None:
+def report_python(what: str, aws: Aws, script: str, *arguments: str) -> float:
     """Measures a script that prints its peak memory in KiB."""
     command = [sys.executable, "-c", script, *arguments]
     began = time.perf_counter()
     printed = subprocess.run(command, env=aws.environment_of("script"), check=True, stdout=subprocess.PIPE).stdout
-    report(what, time.perf_counter() - began, int(printed))
+    report(what, duration := time.perf_counter() - began, int(printed))
+    return duration
 
 
 def main() -> None:
-    lambda_runtime.binary = lambda name: lambda_runtime.ROOT / "target/release" / name
-    patch("harness.command.binary", lambda_runtime.binary).start()
-    parts = {
-        part.__name__: part
-        for part in (cold_start, plan, hourly_read, restore, file, audit, velero, objects, replay, history)
-    }
+    of_data = hourly_read, restore, restore_cpu, file, objects, replay, history
+    of_accounts = audit, velero, large_audit, daily_runs, morning, breadth
+    parts = {part.__name__: part for part in (cold_start, plan, *of_data, *of_accounts)}
     if not set(sys.argv[1:]) <= set(parts):
         sys.exit(f"The parts are: {' '.join(parts)}")
     aws = Aws()
-    for name in sys.argv[1:] or parts:
-        aws.reset()
-        aws.take_usual_time()
-        parts[name](aws)
+    with programs_in(RELEASE):
+        for name in sys.argv[1:] or parts:
+            aws.reset()
+            aws.take_usual_time()
+            parts[name](aws)
     aws.reset()
 
 

@@ -1,0 +1,118 @@
+"""Each action and each command, on a usual account and on one that is ten times as large."""
+
+import os
+import tempfile
+import time
+from datetime import UTC
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from harness import large_database
+from harness.aws import SCHEDULED_EVENT, Aws
+from harness.invariants import event_to_apply
+from harness.lambda_runtime import FunctionError
+from harness.large_account import large_account, name_of
+from measuring import Cost, cost_of
+
+NAME = name_of(0)
+# The number of clusters, and the megabytes of each database.
+ACCOUNTS = {"usual": (5, 100), "large": (50, 1000)}
+EVENTS: dict[str, tuple[str, dict[str, Any]]] = {
+    "converge, plan": ("converge", {"action": "plan"}),
+    "converge, schedule": ("converge", SCHEDULED_EVENT),
+    "audit, schedule": ("audit", {"alert": "changes"}),
+    "audit, one cluster": ("audit", {"clusters": [NAME], "alert": False}),
+    "audit, dashboard": ("audit", {"widgetContext": {}}),
+    "restore, idle schedule": ("restore", SCHEDULED_EVENT),
+    "restore, list clusters": ("restore", {"action": "list"}),
+    **{
+        f"restore, {action}": ("restore", {"cluster": NAME, "action": action})
+        for action in ("list", "plan", "check", "accept", "backup", "drill")
+    },
+}
+COMMANDS = [
+    "explain lost-cluster",
+    "completions bash",
+    "converge --dry-run",
+    "audit",
+    "audit CLUSTER",
+    "list",
+    "list CLUSTER",
+    "restore CLUSTER --dry-run",
+    "accept CLUSTER --dry-run",
+    "prune CLUSTER --dry-run",
+    "get CLUSTER",
+    "get CLUSTER deployments -n 0007",
+    "diff CLUSTER --from 50m",
+    "history CLUSTER --since 50m",
+    "undelete CLUSTER deployments -n 0007 --since 50m",
+    "download CLUSTER FILE",
+    "backup CLUSTER",
+    "drill CLUSTER",
+    "restore CLUSTER --yes",
+    "status CLUSTER",
+    "cancel CLUSTER",
+]
+
+
+def breadth(aws: Aws) -> None:
+    """`ACCOUNT=usual` or `ACCOUNT=large` only measures that one."""
+    for name, (clusters, megabytes) in ACCOUNTS.items():
+        if os.environ.get("ACCOUNT", name) not in (name, ""):
+            continue
+        aws.reset()
+        print(f"breadth: {clusters} clusters with {megabytes} MB each")
+        print(f"  {'':58} {'CPU':>8} {'round trips':>12} {'calls':>6} {'first line':>11}")
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)),
+        ):
+            began = int(aws.now.replace(tzinfo=UTC).timestamp())
+            image, *_ = large_database.volumes_with_log(Path(directory), megabytes, 1, began)
+            with large_account(aws, clusters, image):
+                _events(aws)
+                _commands(aws, Path(directory))
+                _restore_by_event(aws)
+
+
+def _events(aws: Aws) -> None:
+    for what, (function, event) in EVENTS.items():
+        with cost_of(aws) as cost:
+            try:
+                aws.invoke(function, event)
+            except FunctionError as error:
+                what += f" ({error.type})"
+        _report(aws, what, cost)
+
+
+def _restore_by_event(aws: Aws) -> None:
+    aws.advance(minutes=5)
+    event = event_to_apply(aws.invoke("restore", {"cluster": NAME, "action": "plan"}))
+    with cost_of(aws) as cost:
+        stage = aws.invoke("restore", event)["stage"]
+    _report(aws, f"restore, restore ({stage})", cost)
+    with cost_of(aws) as cost:
+        aws.invoke("restore", {"cluster": NAME, "action": "status"})
+    _report(aws, "restore, status", cost)
+
+
+def _commands(aws: Aws, directory: Path) -> None:
+    """They run on a terminal. The emulation notices their first line up to 8 ms late."""
+    words = {"CLUSTER": NAME, "FILE": str(directory / "etcd.db")}
+    environment = {"KOPS_STATE_STORE": aws.settings["STATE_STORE"], "TMPDIR": str(directory), "PAGER": "cat"}
+    for line in COMMANDS:
+        arguments = [words.get(word, word) for word in line.split()]
+        with cost_of(aws) as cost:
+            began = time.perf_counter()
+            run = aws.command_in_background(*arguments, terminal=True, environment=environment)
+            aws.wait(partial(lambda run: bool(run.stdout) or not run.is_running(), run))
+            first_line = time.perf_counter() - began
+            status = run.result().returncode
+        _report(aws, f"etcd-backup {line}" + f" (exit {status})" * bool(status), cost, f"{first_line * 1000:.0f} ms")
+
+
+def _report(aws: Aws, what: str, cost: Cost, first_line: str = "") -> None:
+    print(f"  {what:58} {cost.cpu_seconds:6.2f} s {cost.round_trips:12} {cost.calls:6} {first_line:>11}", flush=True)
+    aws.calls.clear()

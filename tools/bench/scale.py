@@ -1,0 +1,80 @@
+"""How the scheduled work grows with the number of clusters."""
+
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from harness.aws import SCHEDULED_EVENT, Aws
+from harness.large_account import large_account
+from measuring import cost_of, peak_kib, report, report_target
+
+CLUSTERS_MAX = 500
+
+
+def large_audit(aws: Aws) -> None:
+    """Three audits in one process, as Lambda runs them. The first has to save a record for each cluster."""
+    peak = 0
+    for clusters in (50, CLUSTERS_MAX):
+        aws.reset()
+        with large_account(aws, clusters):
+            with cost_of(aws) as cost:
+                for _ in range(3):
+                    text = aws.invoke("audit", {"alert": "changes"})["text"]
+                peak = peak_kib(aws, "audit")
+        assert text.startswith(f"OK: {clusters} clusters"), text[:2000]
+        report(
+            f"large_audit: {clusters} clusters, {cost.round_trips // 3} round trips, CPU", cost.cpu_seconds / 3, peak
+        )
+    report_target(f"MiB at {CLUSTERS_MAX} clusters", peak / 1024, 200)
+
+
+def daily_runs(aws: Aws) -> None:
+    """What the first invocation after a pause of a day receives. It makes the daily runs of all clusters."""
+    listed = []
+    for clusters in (5, 50):
+        aws.reset()
+        with large_account(aws, clusters) as account:
+            aws.advance(hours=25)
+            account.refresh()
+            with cost_of(aws) as cost:
+                aws.invoke("restore", SCHEDULED_EVENT)
+        assert sum(call.operation == "LockSnapshot" for call in aws.calls) == clusters
+        listed.append(sum(call.listed for call in aws.calls))
+        what = f"daily_runs: {clusters} clusters, {listed[-1]} items, {cost.round_trips} round trips, CPU"
+        report(what, cost.cpu_seconds)
+    report_target("items for ten times the clusters, ratio", listed[1] / listed[0], 10)
+
+
+def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
+    """From 06:45 to 08:15 with the most clusters, if each call takes this long. Time stands still while the CPU works."""
+    serve, most = aws._serve_function, 0
+
+    def hold(*call: Any) -> None:
+        aws.clock.after(round_trip_seconds, partial(serve, *call))
+
+    with (
+        large_account(aws, CLUSTERS_MAX, days=3) as account,
+        patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)),
+    ):
+        gap, end = timedelta(), aws.now + timedelta(minutes=90)
+        with patch.multiple(aws, _serve_function=hold, call_seconds=0, listed_item_seconds=0), aws.schedule():
+            while aws.now < end:
+                aws.advance(minutes=1)
+                aws.calls.clear()
+                runs = [
+                    account.table.record(key)["entries"][0] for key in account.table.items if key.endswith("/daily")
+                ]
+                gap = max(gap, aws.now - min(_time(run["reviewed_at"]) for run in runs))
+                most = max(most, sum(function.is_working() for function in aws.functions.values()))
+                if aws.now.minute % 15 == 0:
+                    account.original.back_up_by_kops(aws.settings["STATE_STORE"])
+                    account.refresh()
+        locked_at = sorted(lock["LockCreatedOn"] for lock in account.locks.values())[-CLUSTERS_MAX:]
+    print(f"morning: {CLUSTERS_MAX} clusters, {round_trip_seconds} s for each call, up to {most} invocations at a time")
+    print(f"  the daily locks are from {locked_at[0]:%H:%M} to {locked_at[-1]:%H:%M}")
+    report_target("minutes that a cluster has waited for the schedule", gap / timedelta(minutes=1), 30)
+
+
+def _time(text: str) -> datetime:
+    return datetime.fromisoformat(text).replace(tzinfo=None)
