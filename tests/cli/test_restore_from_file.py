@@ -140,7 +140,7 @@ def test_the_guide_brings_a_cluster_back_in_an_empty_account(aws, cluster):
     require("aws")
     page = "docs/guides/disaster-recovery.md"
     [copy], (drill, restore) = blocks(page, "Other setups"), blocks(page, "Restore a file")
-    _, _, create_again, *_ = blocks(page, "Come back")
+    _, _, create_again, *_ = blocks(page, "Recover the cluster")
     before = resources(aws)
     assert "has passed" in run_bash(aws, "aws() { :; }\n" + copy + drill) and resources(aws) == before
     run_with_real_cli("mkdir() { :; }\netcd-backup() { :; }\n" + copy, aws.environment_of("person"))

@@ -31,7 +31,7 @@ SOURCE = "my-kops-state"
 STORE = f"s3://{SOURCE}"
 VARIABLES, DEPLOY, ROLE, RULE, COPY, AUDIT = blocks(PAGE, "Set it up")
 [REHEARSE] = blocks(PAGE, "Rehearse it")
-DOWNLOAD, EDIT, CREATE, RESTORE, RESTART, VALIDATE = blocks(PAGE, "Come back")
+DOWNLOAD, EDIT, CREATE, RESTORE, RESTART, VALIDATE = blocks(PAGE, "Recover the cluster")
 [COMPARE] = blocks(PAGE, "Find out when an attack began")
 
 
@@ -175,7 +175,7 @@ def remove_tags(aws, id, text):
 
 def follow_step_7(aws, cluster, volumes):
     """With the tags and the options that the page names, in the shell that has the new state store."""
-    step = section(PAGE, "Come back").partition("### 7.")[2]
+    step = section(PAGE, "Recover the cluster").partition("### 7.")[2]
     [tags] = re.findall("remove their tags (.*?), or DLM", step)
     if "`TargetTags`" in step and "TARGET_TAGS" in aws.settings:
         tags += f" and `{aws.settings['TARGET_TAGS'].partition('=')[0]}`"

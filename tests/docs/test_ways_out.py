@@ -221,7 +221,9 @@ def test_a_new_plan_takes_the_backup_that_a_slow_clock_has_ignored(aws, interrup
 
 
 def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, stack):
-    assert "With a name such as `-2a`, the audit pages" in (ROOT / "docs/reference/limits.md").read_text()
+    assert (
+        "With a name such as `-2a`, the audit sends a critical alert" in (ROOT / "docs/reference/limits.md").read_text()
+    )
     cluster = aws.cluster(etcd_clusters=("main",), members=["-2a", "-2b", "-2c"])
     cluster.write_control_files("my-kops-state")
     cluster.write_spec(STORE)

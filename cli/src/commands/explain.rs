@@ -20,7 +20,7 @@ macro_rules! pages {
 }
 
 const PAGES: [(&str, &[Topic]); 4] = [
-    ("Basics", pages!(".": "getting-started", "concepts")),
+    ("Basics", pages!(".": "getting-started", "concepts", "testing")),
     (
         "Runbooks",
         pages!("runbooks": "lost-cluster", "one-lost-member", "change-members", "undo-a-deletion", "roll-back",
@@ -31,7 +31,10 @@ const PAGES: [(&str, &[Topic]); 4] = [
         pages!("guides": "install", "deploy", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
             "security", "disaster-recovery", "acceptance", "uninstall"),
     ),
-    ("Reference", pages!("reference": "commands", "events", "audit", "settings", "exit-codes", "tags", "limits")),
+    (
+        "Reference",
+        pages!("reference": "commands", "events", "audit", "settings", "exit-codes", "tags", "limits", "performance"),
+    ),
 ];
 
 /// On these pages, each section whose heading is one word is a topic of its own.
