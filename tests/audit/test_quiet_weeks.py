@@ -1,8 +1,11 @@
 """Weeks of routine work on a living etcd send no alert. `DAYS=60` runs more than CI does."""
 
 import os
+import re
+from datetime import datetime, timedelta
 
 import pytest
+from moto.s3.models import s3_backends
 
 from harness.images import put_on, sound_image
 from harness.stack import STORE, Stack
@@ -25,10 +28,22 @@ class Routine:
         sent = [one for one in self.aws.messages if not one["subject"].startswith("The restore of")]
         assert not sent, f"{self.aws.now}: {sent[0]['subject']}\n{sent[0]['message']}"
 
+    def thin_out_backups(self):
+        """Like etcd-manager: the first of each hour stays for a week, and after that the first of each day."""
+        files, kept = s3_backends[self.aws.account]["aws"].buckets[STORE.removeprefix("s3://")].keys, {}
+        for file in sorted(files):
+            if match := re.fullmatch(r"(.*)/([-\d]+T[:\d]+)Z-\d+/.*", file):
+                age = self.aws.now - datetime.fromisoformat(match[2])
+                period = match[2][: 10 if age > timedelta(days=7) else 13]
+                if age > timedelta(hours=1) and kept.setdefault((match[1], period), match[2]) != match[2]:
+                    files.pop(file)
+        self.aws.calls.clear()
+
     def until(self, hour):
         self.wait(minutes=15)
         while (self.aws.now.hour, self.aws.now.minute // 15) != (hour, 0):
             self.wait(minutes=15)
+        self.thin_out_backups()
 
     def roll(self):
         for node in self.cluster.control_plane_nodes:

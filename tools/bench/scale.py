@@ -47,7 +47,7 @@ def daily_runs(aws: Aws) -> None:
 
 
 def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
-    """From 06:45 to 08:15 with the most clusters, if each call takes this long. Time stands still while the CPU works."""
+    """From 06:45 to 08:00 with the most clusters, if each call takes this long. Time stands still while the CPU works."""
     serve, most = aws._serve_function, 0
 
     def hold(*call: Any) -> None:
@@ -57,7 +57,8 @@ def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
         large_account(aws, CLUSTERS_MAX, days=3) as account,
         patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)),
     ):
-        gap, end = timedelta(), aws.now + timedelta(minutes=90)
+        account.locks.clear()
+        gap, delay, end = timedelta(), timedelta(), aws.now + timedelta(minutes=75)
         with patch.multiple(aws, _serve_function=hold, call_seconds=0, listed_item_seconds=0), aws.schedule():
             while aws.now < end:
                 aws.advance(minutes=1)
@@ -66,14 +67,18 @@ def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
                     account.table.record(key)["entries"][0] for key in account.table.items if key.endswith("/daily")
                 ]
                 gap = max(gap, aws.now - min(_time(run["reviewed_at"]) for run in runs))
+                reads = [_time(run["next_read_at"]) for run in runs if run["next_read_at"]]
+                delay = max(delay, aws.now - min(reads, default=aws.now))
                 most = max(most, sum(function.is_working() for function in aws.functions.values()))
                 if aws.now.minute % 15 == 0:
                     account.original.back_up_by_kops(aws.settings["STATE_STORE"])
                     account.refresh()
-        locked_at = sorted(lock["LockCreatedOn"] for lock in account.locks.values())[-CLUSTERS_MAX:]
+        locked_at = sorted(lock["LockCreatedOn"] for lock in account.locks.values())
+    assert len(locked_at) == CLUSTERS_MAX
     print(f"morning: {CLUSTERS_MAX} clusters, {round_trip_seconds} s for each call, up to {most} invocations at a time")
-    print(f"  the daily locks are from {locked_at[0]:%H:%M} to {locked_at[-1]:%H:%M}")
+    print(f"  the daily checks have locked their snapshots from {locked_at[0]:%H:%M} to {locked_at[-1]:%H:%M}")
     report_target("minutes that a cluster has waited for the schedule", gap / timedelta(minutes=1), 30)
+    report_target("minutes that an hourly read was late", delay / timedelta(minutes=1), 30)
 
 
 def _time(text: str) -> datetime:

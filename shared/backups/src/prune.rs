@@ -52,7 +52,7 @@ impl Leftovers {
         let snapshots = snapshots.into_iter().unique_by(|it| it.id.clone()).collect_vec();
         let volumes = ec2::volumes_by_id(aws, &snapshots.iter().map(|snapshot| &snapshot.volume_id).collect()).await?;
         let volumes = volumes.into_iter().chain(of_cluster).unique_by(|it| it.id.clone()).collect();
-        let locks = snapshots.iter().filter_map(|one| Some((one.id.clone(), locks.get(&one.id)?.clone()))).collect();
+        let locks = snapshots.iter().filter_map(|one| Some((one.id.clone(), *locks.get(&one.id)?))).collect();
         Ok(Self { policies, snapshots, volumes, locks })
     }
 
