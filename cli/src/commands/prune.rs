@@ -30,7 +30,7 @@ use crate::ui::table;
 pub struct Arguments {
     #[command(flatten)]
     of: ClusterArgs,
-    /// Keep all that is newer than this, for example 30d or 12h. By default, leftovers of restores stay for 14d
+    /// Keep all that is newer than this, for example 30d or 12h. By default, what a restore leaves stays for 14d
     #[arg(long, value_name = "AGE", value_parser = age)]
     older_than: Option<Age>,
     /// The cluster was deleted, so also delete its last backups
