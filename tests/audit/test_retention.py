@@ -113,7 +113,8 @@ def test_the_ledger_stays_if_a_call_fails(aws):
     delete_oldest(aws, cluster)
     for service, operation, count, meanwhile in [
         ("dlm", "GetLifecyclePolicies", 1, "2/14 retention_wrong policy_unmanaged"),
-        ("dynamodb", "GetItem", 1, "2/2"),
+        # The records of the account and of the channel are read at the same time.
+        ("dynamodb", "GetItem", 2, "2/2"),
     ]:
         aws.fail(service, operation, count=count, code="AccessDeniedException", status=403)
         assert (audited(aws), audited(aws)) == (meanwhile, "2/14 retention_wrong")
