@@ -103,7 +103,8 @@ def test_three_members_and_a_later_backup_of_kops(aws, cluster):
     assert "deleted 2 ConfigMaps (a/pruned, a/wanted), 1 Namespace (a), 1 Secret (a/key)\n" in run.stderr
     assert len(run.stderr.splitlines()) <= 6, run.stderr
     # It stays with one member, and skips the backup of kops before its first snapshot.
-    assert [id for id in snapshots if id in reads(aws)] == snapshots[2::3] and len(reads(aws)) == 4
+    assert [id for id in snapshots if id in reads(aws)] == snapshots[2::3]
+    assert list(reads(aws).values()) == [1] * 4
 
 
 def test_a_namespace_that_hangs_and_an_object_that_was_overwritten(aws, cluster):

@@ -291,8 +291,8 @@ def _debugfs(image: str, command: str) -> bytes:
     return subprocess.run(["debugfs", "-R", command, image], capture_output=True, check=True).stdout
 
 
-def _make_filesystem(files: Path, image: Path, size: str) -> None:
-    command = ["mke2fs", "-q", "-t", "ext4", "-d", files, image, size]
+def _make_filesystem(files: Path, image: Path, size: str, *options: str) -> None:
+    command = ["mke2fs", "-q", "-t", "ext4", *options, "-d", files, image, size]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
 
 

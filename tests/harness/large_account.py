@@ -10,14 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from harness.aws import SCHEDULED_EVENT, Aws
 from harness.emulated_aws.call import Answer, AwsError, Call, answer_of, answer_of_error, read_call
 from harness.fleet import FULL_SIZE, Cluster
-from harness.images import put_on
 from harness.stack import STORE
 
 Item = dict[str, Any]
@@ -184,11 +182,10 @@ class LargeAccount:
 
 
 @contextmanager
-def large_account(aws: Aws, clusters: int, image: Path | None = None, days: int = 15) -> Iterator[LargeAccount]:
+def large_account(aws: Aws, clusters: int, days: int = 15) -> Iterator[LargeAccount]:
     """A stack that has run for some days, at 06:45. The daily runs of that day aren't due yet.
 
-    Each cluster has three members, kops's backups, up to six locks and 20 drills. With `image`, the newest
-    backups of `main` have that volume's data.
+    Each cluster has three members, kops's backups, up to six locks and 20 drills.
     """
     account = LargeAccount(aws)
     with patch.object(aws, "_answer", account.answer):
@@ -200,8 +197,6 @@ def large_account(aws: Aws, clusters: int, image: Path | None = None, days: int 
         end = (aws.now + timedelta(days=days)).replace(hour=6, minute=45, second=0)
         for left in reversed(range(min(KOPS_BACKUPS - 1, days * 20))):
             aws.advance(seconds=(end - timedelta(hours=left) - aws.now).total_seconds())
-            if image and left == 1:
-                put_on(aws, cluster, {f"main/{member}": image for member in "abc"})
             cluster.back_up_by_kops(STORE)
         aws.invoke("restore", SCHEDULED_EVENT, settings={"DRILL_INTERVAL_DAYS": "7"})
         _add_history(account, days)

@@ -131,7 +131,8 @@ def _image(directory: Path, size: int) -> Path:
     files, image = directory / "files", directory / "volume.img"
     database = files / "data/token/member/snap/db"
     os.truncate(database, database.stat().st_size // PAGE * PAGE)  # only a snapshot has a checksum
-    _make_filesystem(files, image, f"{(size >> 20) * 9 // 8 + 64}M")
+    # As on a real volume. With the smaller blocks of a small image, the zeros in pages would become thousands of holes.
+    _make_filesystem(files, image, f"{(size >> 20) * 9 // 8 + 64}M", "-b", str(PAGE))
     shutil.rmtree(files)
     return image
 

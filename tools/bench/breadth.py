@@ -3,7 +3,7 @@
 import os
 import tempfile
 import time
-from datetime import UTC
+from datetime import UTC, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,9 +11,11 @@ from unittest.mock import patch
 
 from harness import large_database
 from harness.aws import SCHEDULED_EVENT, Aws
+from harness.command import Command
+from harness.images import put_on
 from harness.invariants import event_to_apply
 from harness.lambda_runtime import FunctionError
-from harness.large_account import large_account, name_of
+from harness.large_account import LargeAccount, large_account, name_of
 from measuring import Cost, cost_of
 
 NAME = name_of(0)
@@ -45,9 +47,9 @@ COMMANDS = [
     "prune CLUSTER --dry-run",
     "get CLUSTER",
     "get CLUSTER deployments -n 0007",
-    "diff CLUSTER --from 50m",
-    "history CLUSTER --since 50m",
-    "undelete CLUSTER deployments -n 0007 --since 50m",
+    "diff CLUSTER --from 1m",
+    "history CLUSTER --since 1m",
+    "undelete CLUSTER deployments -n 0007 --since 1m",
     "download CLUSTER FILE",
     "backup CLUSTER",
     "drill CLUSTER",
@@ -68,13 +70,31 @@ def breadth(aws: Aws) -> None:
         with (
             tempfile.TemporaryDirectory() as directory,
             patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)),
+            large_account(aws, clusters) as account,
         ):
-            began = int(aws.now.replace(tzinfo=UTC).timestamp())
-            image, *_ = large_database.volumes_with_log(Path(directory), megabytes, 1, began)
-            with large_account(aws, clusters, image):
-                _events(aws)
-                _commands(aws, Path(directory))
-                _restore_by_event(aws)
+            _back_up_twice(account, Path(directory), megabytes)
+            _events(aws)
+            _commands(aws, Path(directory))
+            _restore_by_event(aws)
+
+
+def _back_up_twice(account: LargeAccount, directory: Path, megabytes: int) -> None:
+    """The last two runs of snapshots and kops's last backup have this size. Minutes of log are between the runs."""
+    aws, cluster = account.aws, account.original
+    # Otherwise the later snapshots of a run would have old data, as those of members that are cut off.
+    aws.seconds_between_snapshots = 0
+    aws.advance(minutes=1)
+    began = aws.now
+    epoch = int(began.replace(tzinfo=UTC).timestamp())
+    earlier, later, between = large_database.volumes_with_log(directory, megabytes, 20, epoch)
+    for image, at in ((earlier, began), (later, began + timedelta(seconds=between))):
+        aws.advance(seconds=(at - aws.now).total_seconds())
+        put_on(aws, cluster, {f"main/{member}": image for member in "abc"})
+        for id in cluster.back_up().values():
+            # The emulation would renew the Leases, also those in the log.
+            aws.ec2.snapshots[id].live_until = None
+    cluster.back_up_by_kops(aws.settings["STATE_STORE"])
+    account.refresh()
 
 
 def _events(aws: Aws) -> None:
@@ -107,10 +127,24 @@ def _commands(aws: Aws, directory: Path) -> None:
         with cost_of(aws) as cost:
             began = time.perf_counter()
             run = aws.command_in_background(*arguments, terminal=True, environment=environment)
-            aws.wait(partial(lambda run: bool(run.stdout) or not run.is_running(), run))
-            first_line = time.perf_counter() - began
+            first_line = _seconds_to_first_line(aws, run, began)
             status = run.result().returncode
         _report(aws, f"etcd-backup {line}" + f" (exit {status})" * bool(status), cost, f"{first_line * 1000:.0f} ms")
+
+
+def _seconds_to_first_line(aws: Aws, run: Command, began: float) -> float:
+    """The emulated clock stands still while the CPU works. The progress line waits for it, so this moves it along."""
+    start, ticks = aws.now, 0
+
+    def has_printed() -> bool:
+        nonlocal ticks
+        if (passed := int((time.perf_counter() - began) * 10)) > ticks:
+            ticks = passed
+            aws.clock.move_to(max(aws.now, start + timedelta(seconds=ticks / 10)))
+        return bool(run.stdout) or not run.is_running()
+
+    aws.wait(has_printed)
+    return time.perf_counter() - began
 
 
 def _report(aws: Aws, what: str, cost: Cost, first_line: str = "") -> None:

@@ -196,6 +196,14 @@ impl<'a> Catalog<'a> {
         }
     }
 
+    /// Opens the snapshot whose log was replayed. `None` if it isn't good.
+    pub(crate) async fn open_log(&mut self, replay: &mut Replay) -> Result<Option<OpenBackup>, BackupError> {
+        let Some(copy) = replay.copy.take() else { return self.open(&replay.log).await };
+        self.kept = None;
+        self.note(&replay.log, copy.open(replay.log.clone()).await).await?;
+        Ok(self.kept.take())
+    }
+
     /// Whether a backup can be opened without reading it again.
     pub fn has_at_hand(&self, backup: &Backup) -> bool {
         self.kept.as_ref().is_some_and(|kept| kept.backup.id == backup.id)
@@ -266,6 +274,11 @@ impl<'a> Catalog<'a> {
         if matches!(fetched, Err(OpenError::Data(ReadError::DiskFull))) && self.kept.take().is_some() {
             fetched = self.fetch(backup).await;
         }
+        self.note(backup, fetched).await
+    }
+
+    /// Remembers what a read has shown, and keeps the backup if it has the newest data. It fails like [`Self::read`].
+    async fn note(&mut self, backup: &Backup, fetched: Result<OpenBackup, OpenError>) -> Result<(), BackupError> {
         let verification = match fetched {
             Ok(opened) => {
                 let metadata = opened.metadata.clone();

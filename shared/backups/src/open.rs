@@ -33,6 +33,23 @@ pub struct OpenBackup {
     pub database: Arc<Database>,
 }
 
+/// The database of a snapshot in a temporary file, before it is examined.
+#[derive(Debug)]
+pub(crate) struct SnapshotCopy {
+    pub file: File,
+    pub info: VolumeInfo,
+}
+
+impl SnapshotCopy {
+    pub(crate) async fn open(self, backup: Backup) -> Result<OpenBackup, OpenError> {
+        let opened = run_blocking(move || {
+            let sha256 = file::sha256(&self.file)?;
+            examine(backup, self.file, sha256, self.info)
+        });
+        Ok(opened.await?)
+    }
+}
+
 pub(crate) async fn snapshot(aws: &Aws, id: &SnapshotId, backup: Backup) -> Result<OpenBackup, OpenError> {
     EbsReader::read(aws, id, move |volume| {
         let file = tempfile::tempfile()?;

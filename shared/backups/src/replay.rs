@@ -19,7 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::ebs_reader::EbsReader;
 use crate::error::{OpenError, run_blocking};
 use crate::file::sha256;
-use crate::open::{OpenBackup, examine};
+use crate::open::{OpenBackup, SnapshotCopy, examine};
 
 /// After this many failures, no more snapshots are tried. That is two for each of three members.
 const FAILURES_MAX: usize = 6;
@@ -39,6 +39,8 @@ pub struct Replay {
     pub clock: Clock,
     /// The version of etcd that ran at the time of the base.
     etcd_version: Option<String>,
+    /// The database of `log`, so that it needn't be read again. It is dropped whenever the disk may lack the room.
+    pub(crate) copy: Option<SnapshotCopy>,
 }
 
 impl Replay {
@@ -72,7 +74,7 @@ impl Replay {
                     return Ok(Ok(replay));
                 }
                 Ok(replay) if best.as_ref().map(Self::last) >= Some(replay.last()) => {}
-                Ok(replay) => best = Some(replay),
+                Ok(replay) => best = Some(Self { copy: None, ..replay }),
                 Err(OpenError::Aws(error)) if error.is_transient => return Err(error),
                 Err(OpenError::Aws(error)) => failures.push((log.id.clone(), error.into_reason())),
                 Err(OpenError::Data(error)) => failures.push((log.id.clone(), sanitize(&error.to_string()))),
@@ -92,19 +94,20 @@ impl Replay {
         let base_at = base.metadata.state_at(base.backup.at);
         let log_at = log.at;
         let read = EbsReader::read(aws, id, move |volume| {
-            let mut later = tempfile::tempfile()?;
-            copy_database(volume, &mut later)?;
-            let later = Database::open(later)?;
+            let mut file = tempfile::tempfile()?;
+            let info = copy_database(volume, &mut file)?;
+            let later = Database::open(file.try_clone()?)?;
             let history = History::read(&earlier, &later, volume, tempfile::tempfile()?)?;
-            Ok((Clock::of(&history, base_at, log_at)?, history))
+            Ok((Clock::of(&history, base_at, log_at)?, history, SnapshotCopy { file, info }))
         });
-        let (clock, history) = read.await?;
+        let (clock, history, copy) = read.await?;
         Ok(Self {
             base: base.backup.clone(),
             log: log.clone(),
             history,
             clock,
             etcd_version: base.metadata.etcd_version.clone(),
+            copy: Some(copy),
         })
     }
 
@@ -139,6 +142,7 @@ impl Replay {
     /// Like [`Self::open`], but may leave out objects that aren't selected. Then the metadata is only about the rest.
     pub(crate) async fn open_part(self, revision: u64, selection: Selection) -> Result<OpenBackup, ReadError> {
         let backup = self.backup_at(revision);
+        drop(self.copy);
         let history = self.history;
         let info = VolumeInfo { etcd_version: self.etcd_version, ..VolumeInfo::default() };
         run_blocking(move || {

@@ -105,7 +105,7 @@ impl Timeline {
             if self.is_finished() {
                 break LastState::Backup(base.database);
             }
-            let replay = match Box::pin(self.logs.replay(catalog, &base, &self.ahead, self.until)).await? {
+            let mut replay = match Box::pin(self.logs.replay(catalog, &base, &self.ahead, self.until)).await? {
                 Ok(replay) => replay,
                 Err(why) => {
                     base = self.compare(catalog, base, why, &mut visit).await?;
@@ -118,8 +118,9 @@ impl Timeline {
             let step = TimelineStep::Log { replay: &replay, since: self.since, until: self.until };
             visit(step).map_err(|error| catalog.disk_error(error))?;
             self.pass(&replay.log, data.state_at(replay.log.at));
-            let next = if self.is_finished() { None } else { Box::pin(catalog.open(&replay.log)).await? };
+            let next = if self.is_finished() { None } else { Box::pin(catalog.open_log(&mut replay)).await? };
             let Some(next) = next else {
+                replay.copy = None;
                 let revision = replay.clock.last_made_by(self.until).min(replay.last());
                 break LastState::Replayed(Box::new(replay), revision);
             };

@@ -10,6 +10,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 
+use foldhash::fast::RandomState;
 use prost::Message;
 use serde_json::Value;
 
@@ -113,7 +114,10 @@ pub struct Position {
 pub type Keys = BTreeMap<Box<[u8]>, Position>;
 
 /// Like [`Keys`], but without an order, which is faster.
-pub type Index = HashMap<Box<[u8]>, Position>;
+pub type Index = ByKey<Position>;
+
+/// The standard hasher would take a third of the time of listing the keys.
+type ByKey<T> = HashMap<Box<[u8]>, T, RandomState>;
 
 /// The keys in the order of their values in the file. Reading those is then mostly sequential.
 pub fn in_file_order(index: &Index) -> Vec<(&[u8], &Position)> {
@@ -216,8 +220,8 @@ impl Database {
     pub(crate) fn newest<T>(
         &self,
         mut note: impl FnMut(&Entry) -> Result<Option<T>, ReadError>,
-    ) -> Result<HashMap<Box<[u8]>, T>, ReadError> {
-        let mut keys = HashMap::<Box<[u8]>, T>::new();
+    ) -> Result<ByKey<T>, ReadError> {
+        let mut keys = ByKey::default();
         let mut bytes = 0;
         self.for_each_change(&mut |entry| {
             let key_bytes = entry.key.len() + BYTES_PER_KEY;

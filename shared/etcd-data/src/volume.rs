@@ -41,12 +41,14 @@ pub fn copy_database(volume: &dyn ReadVolume, target: &mut dyn Write) -> Result<
     let ext4 = Ext4::open(volume)?;
     let state = read_state(&ext4)?;
     let (directory, database) = find_database(&ext4, state.as_ref())?;
-    ext4.copy(&database, target)?;
-    Ok(VolumeInfo {
+    // The database comes last, because it pushes the directories out of a reader's cache.
+    let info = VolumeInfo {
         etcd_version: state.map(|state| state.etcd_version),
         is_full: ext4.is_full()?,
         member_id: member_id(&ext4, &directory),
-    })
+    };
+    ext4.copy(&database, target)?;
+    Ok(info)
 }
 
 /// The index at which the write-ahead log (WAL) on a volume begins. `None` if it has no log.
