@@ -74,6 +74,8 @@ def breadth(aws: Aws) -> None:
         ):
             _back_up_twice(account, Path(directory), megabytes)
             _events(aws)
+            # The other clusters have been read too, as the schedule would have done by now.
+            account.multiply(clusters)
             _commands(aws, Path(directory))
             _restore_by_event(aws)
 
