@@ -47,9 +47,9 @@ COMMANDS = [
     "prune CLUSTER --dry-run",
     "get CLUSTER",
     "get CLUSTER deployments -n 0007",
-    "diff CLUSTER --from 1m",
-    "history CLUSTER --since 1m",
-    "undelete CLUSTER deployments -n 0007 --since 1m",
+    "diff CLUSTER --from EARLIER --to LATER",
+    "history CLUSTER --since SINCE --until UNTIL",
+    "undelete CLUSTER --since SINCE --until UNTIL",
     "download CLUSTER FILE",
     "backup CLUSTER",
     "drill CLUSTER",
@@ -66,22 +66,25 @@ def breadth(aws: Aws) -> None:
             continue
         aws.reset()
         print(f"breadth: {clusters} clusters with {megabytes} MB each")
-        print(f"  {'':58} {'CPU':>8} {'round trips':>12} {'calls':>6} {'first line':>11}")
+        print(f"  {'':66} {'CPU':>8} {'round trips':>12} {'calls':>6} {'first line':>11}")
         with (
             tempfile.TemporaryDirectory() as directory,
             patch.object(aws, "wait", partial(aws.wait, real_seconds=3600)),
             large_account(aws, clusters) as account,
         ):
-            _back_up_twice(account, Path(directory), megabytes)
+            words = _back_up_twice(account, Path(directory), megabytes)
             _events(aws)
             # The other clusters have been read too, as the schedule would have done by now.
             account.multiply(clusters)
-            _commands(aws, Path(directory))
+            _commands(aws, Path(directory), words)
             _restore_by_event(aws)
 
 
-def _back_up_twice(account: LargeAccount, directory: Path, megabytes: int) -> None:
-    """The last two runs of snapshots and kops's last backup have this size. Minutes of log are between the runs."""
+def _back_up_twice(account: LargeAccount, directory: Path, megabytes: int) -> dict[str, str]:
+    """The last two runs of snapshots and kops's last backup get this size. Minutes of log are between the runs.
+
+    Returns the words of COMMANDS that name those snapshots, and a time between them.
+    """
     aws, cluster = account.aws, account.original
     # Otherwise the later snapshots of a run would have old data, as those of members that are cut off.
     aws.seconds_between_snapshots = 0
@@ -89,14 +92,20 @@ def _back_up_twice(account: LargeAccount, directory: Path, megabytes: int) -> No
     began = aws.now
     epoch = int(began.replace(tzinfo=UTC).timestamp())
     earlier, later, between = large_database.volumes_with_log(directory, megabytes, 20, epoch)
-    for image, at in ((earlier, began), (later, began + timedelta(seconds=between))):
+    ended, margin = began + timedelta(seconds=between), timedelta(seconds=30)
+    words = {"SINCE": f"{began + margin:%FT%TZ}", "UNTIL": f"{ended - margin:%FT%TZ}"}
+    for word, image, at in (("EARLIER", earlier, began), ("LATER", later, ended)):
         aws.advance(seconds=(at - aws.now).total_seconds())
         put_on(aws, cluster, {f"main/{member}": image for member in "abc"})
-        for id in cluster.back_up().values():
+        snapshots = cluster.back_up()
+        words[word] = snapshots["main/a"]
+        for id in snapshots.values():
             # The emulation would renew the Leases, also those in the log.
-            aws.ec2.snapshots[id].live_until = None
+            snapshot: Any = aws.ec2.snapshots[id]
+            snapshot.live_until = None
     cluster.back_up_by_kops(aws.settings["STATE_STORE"])
     account.refresh()
+    return words
 
 
 def _events(aws: Aws) -> None:
@@ -120,9 +129,9 @@ def _restore_by_event(aws: Aws) -> None:
     _report(aws, "restore, status", cost)
 
 
-def _commands(aws: Aws, directory: Path) -> None:
+def _commands(aws: Aws, directory: Path, words: dict[str, str]) -> None:
     """They run on a terminal. The emulation notices their first line up to 8 ms late."""
-    words = {"CLUSTER": NAME, "FILE": str(directory / "etcd.db")}
+    words = words | {"CLUSTER": NAME, "FILE": str(directory / "etcd.db")}
     environment = {"KOPS_STATE_STORE": aws.settings["STATE_STORE"], "TMPDIR": str(directory), "PAGER": "cat"}
     for line in COMMANDS:
         arguments = [words.get(word, word) for word in line.split()]
@@ -150,5 +159,5 @@ def _seconds_to_first_line(aws: Aws, run: Command, began: float) -> float:
 
 
 def _report(aws: Aws, what: str, cost: Cost, first_line: str = "") -> None:
-    print(f"  {what:58} {cost.cpu_seconds:6.2f} s {cost.round_trips:12} {cost.calls:6} {first_line:>11}", flush=True)
+    print(f"  {what:66} {cost.cpu_seconds:6.2f} s {cost.round_trips:12} {cost.calls:6} {first_line:>11}", flush=True)
     aws.calls.clear()

@@ -29,8 +29,8 @@ use crate::state_store;
 
 /// A database that is larger than this isn't kept on the disk while another one is read.
 ///
-/// The daily run holds up to three at a time, and Lambda's disk has 10 GiB.
-pub const KEPT_BYTES_MAX: u64 = 3 << 30;
+/// Lambda's disk has 10 GiB, and a backup of kops is on it twice while it is unpacked.
+const KEPT_BYTES_MAX: u64 = 3 << 30;
 /// For the empty database of the other etcd clusters, and for the filesystem's own structures.
 const RESERVE_BYTES: u64 = 1 << 20;
 /// A written database is never this many times as large as its source, however badly its values fit into pages.

@@ -15,7 +15,7 @@ pub mod select;
 pub mod state_store;
 pub mod timeline;
 
-pub use self::catalog::{Catalog, KEPT_BYTES_MAX, eligible, is_from_before};
+pub use self::catalog::{Catalog, eligible, is_from_before};
 pub use self::ebs_reader::{BlocksChecksum, EbsReader};
 pub use self::error::{OpenError, run_blocking};
 pub use self::open::{OpenBackup, kubernetes_version};

@@ -39,7 +39,7 @@ pub struct Replay {
     pub clock: Clock,
     /// The version of etcd that ran at the time of the base.
     etcd_version: Option<String>,
-    /// The database of `log`, so that it needn't be read again. It is dropped whenever the disk may lack the room.
+    /// The database of `log`, so that it needn't be read again. It is dropped before another one is read or written.
     pub(crate) copy: Option<SnapshotCopy>,
 }
 

@@ -1,6 +1,6 @@
 //! The schedule's work on one cluster: its daily run, or a review of its check.
 
-use etcd_backup_backups::{KEPT_BYTES_MAX, state_store};
+use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::{ClusterName, MAIN};
@@ -22,6 +22,8 @@ const LOCK_REPEATED_AFTER: SignedDuration = SignedDuration::from_mins(10);
 const LOCK_AWAITED: SignedDuration = SignedDuration::from_hours(2);
 /// If the evidence hasn't come within this time, only the daily runs go on looking for it.
 const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
+/// A larger database isn't held for the drill, because the lock couldn't free that room.
+const HELD_BYTES_MAX: u64 = 1 << 30;
 
 /// A cluster, as it was when the invocation began.
 #[derive(Clone, Copy)]
@@ -146,7 +148,7 @@ pub async fn daily_run(visit: Visit<'_>, expected: &str, drill: Drill, locks: &m
     run.has_no_backup = check.outcome.as_ref().is_err_and(|problem| problem.kind() == ErrorKind::NoBackup);
     run.awaits_drill = drill == Drill::Later && check.outcome.is_ok();
     // The lock reads another backup, which needs room on the disk. A drill can open this one again.
-    backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > KEPT_BYTES_MAX);
+    backup.take_if(|backup| !with_drill || backup.metadata.size_bytes > HELD_BYTES_MAX);
     lock(visit, &mut run, Some(&check), locks).await;
     clean_up(visit, &mut run, locks).await;
     log_failure(context.save_with_retry(&Record { entries: vec![run], leased_until: None, ..record }).await.map(drop));
