@@ -65,7 +65,7 @@ def show_functions(aws: Scene) -> None:
 
 def show_command(aws: Scene) -> None:
     aws.begin(days_before_deletion=0)
-    tell("4. The command needs no stack. In another account, a namespace is deleted.")
+    tell("4. The CLI needs no stack. In another account, a namespace is deleted.")
     aws.delete_namespace()
     screen_after(aws, f"backup {CLUSTER}")
     show(screen_after(aws, f"history {CLUSTER} -n blog"))
