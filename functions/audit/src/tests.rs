@@ -382,6 +382,8 @@ fn more_clusters_than_a_stack_supports_are_a_warning() {
     for (clusters, expected) in [(500, false), (501, true)] {
         let others = (1..clusters).map(|number| (format!("k{number}").into(), 1));
         let findings = audit_after(|account| account.with_control_plane.extend(others)).findings;
-        assert_eq!(findings.iter().any(|finding| finding.kind == finding::Kind::TooManyClusters), expected);
+        let found = findings.iter().find(|finding| finding.kind == finding::Kind::TooManyClusters);
+        assert_eq!(found.is_some(), expected);
+        assert!(found.is_none_or(|finding| finding.next_step.to_string().contains("the tag etcd-backup=off")));
     }
 }

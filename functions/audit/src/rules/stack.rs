@@ -1,6 +1,7 @@
 //! What the audit itself needs: a cluster, not too many of them, and its records.
 
 use etcd_backup_core::advice::advice;
+use etcd_backup_core::cluster::tags::OFF;
 
 use crate::cause::Cause;
 use crate::cluster::AuditedCluster;
@@ -31,7 +32,9 @@ pub fn too_many_clusters(context: &Context) -> Option<Finding> {
         "The stack looks after {count} clusters, and supports {CLUSTERS_MAX}. With more, checks and locks may be late, \
          and the audit may run out of memory."
     );
-    let next_step = "Exclude the clusters that need no backups, or move clusters to another account.";
+    let next_step = format!(
+        "If a cluster needs no backups, give all its etcd volumes the tag {OFF}=off. Or move clusters to another account."
+    );
     Some(Finding::warning(Kind::TooManyClusters, message, next_step))
 }
 
