@@ -173,10 +173,15 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     cluster.back_up()
     services = {operation: service for service, operation in CALLS}
+    # A plan can do without the other calls of these operations that it makes at the same time.
+    needed = {
+        "GetItem": {"Key": {"cluster": {"S": cluster.name}}},
+        "DescribeInstanceAttribute": {"Attribute": "disableApiTermination"},
+    }
 
     def refuse(operation, count=1):
         """Returns a pattern for the error."""
-        aws.fail(
+        fault = aws.fail(
             services[operation],
             operation,
             count=count,
@@ -184,6 +189,7 @@ def test_an_error_names_the_denied_call_and_the_same_event_continues(aws):
             status=403,
             message="Ask your administrator.",
         )
+        fault.parameters = needed.get(operation, {})
         return f"{services[operation]}:{operation} failed: Ask your administrator.*request ID"
 
     in_order = ["GetItem", "DescribeAutoScalingGroups", "DescribeSnapshots", "DescribeVolumes", "DescribeInstances"]

@@ -10,7 +10,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -55,10 +55,14 @@ class Fault:
     in_dry_runs: bool = False
     # AWS doesn't handle the call, and the connection stays open.
     hangs: bool = False
+    # Only calls with these parameters count. Concurrent calls arrive in any order, so `nth` can't tell them apart.
+    parameters: dict[str, Any] = field(default_factory=dict)
     seen: int = 0
 
     def applies_to(self, call: Call) -> bool:
         if self.service not in ("*", call.service) or self.operation not in ("*", call.operation):
+            return False
+        if any(call.parameters.get(name) != value for name, value in self.parameters.items()):
             return False
         is_denial = self.error and self.error.code == "UnauthorizedOperation"
         if call.parameters.get("DryRun") and not (is_denial or self.in_dry_runs):

@@ -1,11 +1,16 @@
 """A small HTTP/1.1 server in a thread. It handles one request at a time, so its users don't need their own locks."""
 
+import os
+import random
 import selectors
 import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
+
+# With SHUFFLE, requests count as concurrent until none has arrived for this long.
+_CONCURRENT_SECONDS = 0.003
 
 
 @dataclass
@@ -50,6 +55,9 @@ class Server:
         self._selector = selectors.DefaultSelector()
         self._received: dict[socket.socket, bytearray] = {}
         self._buffer = memoryview(bytearray(1 << 20))
+        self._waiting: list[tuple[Request, Serve]] = []
+        # On a busy machine, concurrent requests arrive in any order. A seed in SHUFFLE provokes that.
+        self._shuffle = random.Random(seed) if (seed := os.environ.get("SHUFFLE")) else None
         self._thread = threading.Thread(target=self._run, name="emulated AWS", daemon=True)
         self._thread.start()
 
@@ -66,14 +74,20 @@ class Server:
 
     def is_idle(self) -> bool:
         """Whether all requests have been handled. Hold the lock when you call this."""
-        return not self._selector.select(0)
+        return not self._waiting and not self._selector.select(0)
 
     def is_current_thread(self) -> bool:
         return threading.current_thread() is self._thread
 
     def _run(self) -> None:
         while True:
-            for key, _ in self._selector.select(None):
+            events = self._selector.select(_CONCURRENT_SECONDS if self._waiting else None)
+            if self._shuffle and not events:
+                with self.lock:
+                    self._shuffle.shuffle(self._waiting)
+                    while self._waiting:
+                        self._serve(*self._waiting.pop())
+            for key, _ in events:
                 with self.lock:
                     if key.fileobj in self._received:
                         self._read(key.fileobj, key.data)
@@ -99,10 +113,16 @@ class Server:
             return
         received += data
         if request := _take_request(received, connection):
-            try:
-                serve(request)
-            except Exception as failure:
-                self.failure = failure
+            if self._shuffle:
+                self._waiting.append((request, serve))
+            else:
+                self._serve(request, serve)
+
+    def _serve(self, request: Request, serve: Serve) -> None:
+        try:
+            serve(request)
+        except Exception as failure:
+            self.failure = failure
 
 
 def _take_request(received: bytearray, connection: socket.socket) -> Request | None:
