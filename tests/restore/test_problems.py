@@ -434,8 +434,9 @@ def protect_against_stop(aws, cluster):
 
 def test_a_plan_goes_on_if_stop_protection_cannot_be_looked_up(aws):
     cluster = small_cluster(aws)
-    fault = aws.fail("ec2", "DescribeInstanceAttribute", nth=2, code="InvalidParameterValue", status=400)
-    assert plan(aws, cluster)["warnings"] == [] and fault.seen == 2
+    fault = aws.fail("ec2", "DescribeInstanceAttribute", code="InvalidParameterValue", status=400)
+    fault.parameters = {"Attribute": "disableApiStop"}
+    assert plan(aws, cluster)["warnings"] == [] and fault.seen == 1
 
 
 def test_the_audit_offers_a_plan_instead_of_the_stored_command_for_a_duplicate(aws):
