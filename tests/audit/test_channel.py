@@ -172,6 +172,17 @@ def test_the_last_messages_of_several_clusters_are_joined(aws, stack):
     assert [one for one in aws.messages if all(f"list {cluster.name}" in one["message"] for cluster in clusters)]
 
 
+def test_the_last_messages_of_excluded_clusters_are_joined(aws, stack):
+    clusters = [stack.add_cluster(f"c{number}.mycompany.tld") for number in range(3)]
+    volumes = [volume for cluster in clusters for volume in cluster.volumes.values()]
+    stack.run(minutes=15)
+    aws.boto("ec2").delete_tags(Resources=volumes, Tags=[{"Key": "k8s.io/role/master"}])
+    assert stack.run(minutes=30)
+    aws.boto("ec2").create_tags(Resources=volumes, Tags=[{"Key": "etcd-backup", "Value": "off"}])
+    assert stack.run(minutes=30) == ["WARNING: 3 clusters are no longer audited"]
+    assert all(f"list {cluster.name}" in aws.messages[-1]["message"] for cluster in clusters)
+
+
 @pytest.mark.parametrize(
     "settings",
     cases(

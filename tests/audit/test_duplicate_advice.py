@@ -74,14 +74,15 @@ def test_a_restored_volume_is_not_advised_if_etcd_has_filled_a_blank_one_since(a
     assert re.search(f"To keep {filled['main/a']} .*data of {aws.now:%F %H}", text) and "the others are stale" in text
 
 
-def test_a_lost_member_beside_a_node_that_is_away(aws):
-    cluster = small_cluster(aws, control_plane_nodes=3)
+@pytest.mark.parametrize("etcd_clusters", [("main",), ("main", "events")], ids=str)
+def test_a_lost_member_beside_a_node_that_is_away(aws, etcd_clusters):
+    cluster = small_cluster(aws, control_plane_nodes=3, etcd_clusters=etcd_clusters)
     cluster.lose_volumes("main/c")
     cluster.stop_node("main/b")
     aws.advance(minutes=30)
     text = audit(aws)
-    assert "main/c has no volume" in text and "The volumes of main/b are still there" in text
     assert "Its volumes are still there" not in text and "before another one fails" not in text
+    assert "main/c has no volume" in text and "The volumes of main/b are still there" in text
 
 
 def test_a_volume_of_events_that_was_replaced_long_ago_is_not_called_blank(aws):

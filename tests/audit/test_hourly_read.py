@@ -13,6 +13,7 @@ from harness.restore_helpers import calls_of
 from harness.stack import STORE, Stack, at_time, down
 
 NAME = "k8s.mycompany.tld"
+ALL = ("converge", "restore", "audit")
 
 
 def running(aws, nodes=1, **settings):
@@ -122,11 +123,16 @@ def test_members_that_wait_for_their_nodes_cost_no_quorum(aws):
     assert cluster.attached().keys() == {"main/a", "events/a"} and len(cluster.members) == 6
 
 
-def test_the_lock_is_taken_when_ec2_answers_again(aws):
+@pytest.mark.parametrize(
+    ("operation", "functions"),
+    cases([("LockSnapshot", ALL)], [("DescribeSnapshots", ALL), ("DescribeSnapshots", ("restore",))]),
+    ids=str,
+)
+def test_the_lock_is_taken_when_ec2_answers_again(aws, operation, functions):
     stack, _ = running(aws)
     at_time(aws, "06:50")
-    failure = down(aws, "ec2", "LockSnapshot", "RequestLimitExceeded", 503)
-    stack.run(minutes=15)
+    failure = down(aws, "ec2", operation, "RequestLimitExceeded", 503)
+    stack.run(minutes=15, only=functions)
     failure.count = 0
     aws.calls.clear()
     assert stack.run(minutes=45) == [] and len(calls_of(aws, "LockSnapshot")) == 1
