@@ -384,6 +384,6 @@ fn more_clusters_than_a_stack_supports_are_a_warning() {
         let findings = audit_after(|account| account.with_control_plane.extend(others)).findings;
         let found = findings.iter().find(|finding| finding.kind == finding::Kind::TooManyClusters);
         assert_eq!(found.is_some(), expected);
-        assert!(found.is_none_or(|finding| finding.next_step.to_string().contains("the tag etcd-backup=off")));
+        assert!(found.is_none_or(|finding| finding.next_step.to_string().contains("etcd-backup=off to cloudLabels")));
     }
 }

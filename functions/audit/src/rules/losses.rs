@@ -28,7 +28,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
             .next_step(name, context.shell)
             .then("All steps that bring it back: etcd-backup explain deleted-cluster")
             .then(context.shell.offer_accept(name))
-            .then(format!("To never hear of a short-lived cluster, give its volumes the tag {OFF}=off."));
+            .then(format!("To never hear of a short-lived cluster, add the tag {OFF}=off to its cloudLabels in kops."));
         return vec![all_lost(cluster, message, next_step, Some(Cause::ClusterDeleted)).obstacle_if(true)];
     }
     let is_untagged = matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_)));

@@ -33,7 +33,8 @@ pub fn too_many_clusters(context: &Context) -> Option<Finding> {
          and the audit may run out of memory."
     );
     let next_step = format!(
-        "If a cluster needs no backups, give all its etcd volumes the tag {OFF}=off. Or move clusters to another account."
+        "If a cluster needs no backups, add the tag {OFF}=off to cloudLabels in its kops spec, and apply that. Or move \
+         clusters to another account."
     );
     Some(Finding::warning(Kind::TooManyClusters, message, next_step))
 }
