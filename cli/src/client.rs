@@ -387,6 +387,10 @@ impl<'a> Client<'a> {
 pub struct StackList(Result<Value, Advice>);
 
 impl StackList {
+    pub fn has_answered(&self) -> bool {
+        self.0.is_ok()
+    }
+
     /// The record in a field. `None` if there is no stack, or if it has no such record.
     pub fn record<T: DeserializeOwned>(&self, field: &str) -> Result<Option<T>, Advice> {
         let Some(json) = self.0.as_ref().map_err(Advice::clone)?[field].as_str() else { return Ok(None) };

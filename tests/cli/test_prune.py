@@ -49,6 +49,10 @@ def snapshots_of(aws, *volumes):
     return [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id in volumes]
 
 
+def is_of_root(aws, id):
+    return "kops.k8s.io/instancegroup" in aws.ec2.tags[id]
+
+
 def roll(aws, cluster, days=15):
     """Replaces the control-plane node some days ago. Returns the snapshots of its root volume."""
     [node] = cluster.control_plane_nodes
@@ -74,7 +78,9 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     aws.advance(minutes=5)
     restored = aws.plan_and_restore({"cluster": NAME})
     left = {id for id in aws.ec2.snapshots if other.name not in aws.ec2.tags[id].values()} - {locked, *manual}
-    left |= {*old.values()}
+    # The last snapshot of the old root volume has the keys for the snapshots that stay.
+    keys = max((aws.ec2.snapshots[id] for id in left if is_of_root(aws, id)), key=lambda one: one.start_time).id
+    left = left - {keys} | {*old.values()}
     aws.has_stack = has_stack
     permissions = aws.allow("etcd-backup", [POLICY])
 
@@ -85,7 +91,7 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     assert prune(aws, "--older-than", "19d", "--yes")["delete"] == []
     planned = prune(aws, "--dry-run")
     assert {item["id"] for item in planned["delete"]} == left and "The rollback ends" in planned["text"]
-    assert {"id": locked, "reason": "locked"} in planned["keep"]
+    assert {"id": locked, "reason": "locked"} in planned["keep"] and {"id": keys, "reason": "keys"} in planned["keep"]
     # Without a terminal, nobody can be asked.
     offered = prune(aws)["text"]
     assert resources(aws) == before

@@ -1,5 +1,7 @@
 """Runs `prune --yes` at random times among losses, emptied clusters, restores, rolling updates and new schedules.
 
+A second test runs it and the daily clean-up among rebuilds with new keys, and calls that fail.
+
 SCENARIOS=50 .venv/bin/python -m pytest -n 2 tests/cli/test_random_pruning.py
 """
 
@@ -7,13 +9,16 @@ import json
 import os
 import random
 import re
+from bisect import bisect
 from datetime import timedelta
 
 import pytest
 
+from harness.aws import SCHEDULED_EVENT
 from harness.images import put_on, replaced_image
 from harness.lambda_runtime import FunctionError
-from harness.restore_helpers import plan, resources
+from harness.restore_helpers import calls_of, plan, resources
+from harness.stack import STORE, Stack, snapshots_of_dlm
 
 pytestmark = pytest.mark.slow
 
@@ -141,3 +146,79 @@ def test_prune_never_deletes_a_backup_that_is_needed(aws, seed):
     aws.advance(days=15)
     life.prune()
     assert life.deleted
+
+
+class Rebuilds:
+    """A cluster that kops deletes and creates again with new keys. Only the daily run is invoked."""
+
+    def __init__(self, aws, seed):
+        self.aws, self.random = aws, random.Random(seed)
+        hourly = self.random.choice(["0", "0", "2"])
+        self.stack = Stack(aws, RETAIN_COUNT="3", HOURLY_RETAIN_COUNT=hourly, SNAPSHOT_LOCK="none")
+        self.cluster = self.stack.add_cluster(etcd_clusters=("main",), has_second_disk=self.random.random() < 0.5)
+        # When kops made each set of keys.
+        self.made_at = [aws.now]
+        aws.advance(days=2)
+        aws.invoke("restore", SCHEDULED_EVENT)
+        self.backup = self.cluster.back_up()["main/a"]
+
+    def wait(self):
+        self.aws.advance(days=self.random.choice([1, 2, 5]))
+
+    def roll(self):
+        self.aws.boto("ec2").terminate_instances(InstanceIds=self.cluster.control_plane_nodes)
+        self.wait()
+
+    def rebuild(self):
+        """Sometimes the first attempt is discarded."""
+        for _ in range(self.random.choice([1, 2])):
+            self.stack.delete(self.cluster)
+            self.made_at.append(self.aws.now)
+            self.stack.create(self.cluster)
+            self.aws.advance(hours=self.random.choice([1, 24]))
+        assert self.aws.plan_and_restore({"cluster": self.cluster.name, "backup": self.backup})["stage"] == "done"
+        self.wait()
+
+    def sync_keys(self):
+        self.aws.boto("s3").put_object(**self.cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml"), Body="1")
+
+    def lock_a_backup(self):
+        if of_dlm := snapshots_of_dlm(self.aws):
+            chosen = self.random.choice(of_dlm).id
+            self.aws.boto("ec2").lock_snapshot(SnapshotId=chosen, LockMode="governance", LockDuration=90)
+
+    def keys(self):
+        """The keys that root snapshots have, and those that snapshots of etcd need."""
+        snapshots = self.aws.ec2.snapshots.values()
+        of_etcd = [one for one in snapshots if "k8s.io/etcd/main" in self.aws.ec2.tags[one.id]]
+        needed = {bisect(self.made_at, one.start_time) - 1 for one in of_etcd}
+        return {getattr(one, "keys", None) for one in snapshots}, needed
+
+    def delete(self, faults):
+        """The daily run, or `prune`, while one of these calls fails."""
+        aws, (had, _) = self.aws, self.keys()
+        fault = (call := self.random.choice(faults)) and aws.fail(*call, nth=self.random.choice([1, 1, 3]), count=10**6)
+        if self.random.random() < 0.7:
+            aws.invoke("restore", SCHEDULED_EVENT)
+        else:
+            aws.command("prune", self.cluster.name, "--yes", "--state", STORE, "--older-than=0s")
+        if fault:
+            fault.count = 0
+        has, needed = self.keys()
+        assert not needed & had - has, call
+
+
+FAULTS = [("s3", "ListObjectsV2"), ("s3", "GetObject"), ("ec2", "DeleteSnapshot"), ("ec2", "DescribeLockedSnapshots")]
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("SCENARIOS", "2"))))
+def test_the_last_keys_of_a_backup_are_never_deleted(aws, seed):
+    life = Rebuilds(aws, seed)
+    actions = [life.wait, life.roll, life.rebuild, life.sync_keys, life.lock_a_backup]
+    for action in [life.rebuild, *life.random.choices(actions, k=6), life.roll]:
+        print(aws.now, action.__name__)
+        action()
+        life.delete([None, None, None, *FAULTS, ("ebs", "ListSnapshotBlocks"), ("dynamodb", "GetItem")])
+    aws.advance(days=5)
+    life.delete([None])
+    assert calls_of(aws, "DeleteSnapshot")

@@ -338,9 +338,10 @@ class Cluster:
         kops keeps the private keys that the state store has. `spec` has the options of `write_spec`.
         """
         aws, s3 = self._aws, self._aws.boto("s3")
-        self.update_by_kops(region=aws.region)
         if not _exists(s3, key := self.file_in(store, "pki/private/kubernetes-ca/keyset.yaml")):
             s3.put_object(**key, Body=b"new secret")
+            aws.keys[self.name] += 1
+        self.update_by_kops(region=aws.region)
         for etcd_cluster, count in Counter(member.partition("/")[0] for member in self.members).items():
             file = self.file_in(store, f"backups/etcd/{etcd_cluster}/control/etcd-cluster-spec")
             s3.put_object(**file, Body=json.dumps({"memberCount": count, "etcdVersion": spec.get("etcd", "3.5.1")}))
@@ -408,10 +409,12 @@ def _configuration(
     volume: dict[str, Any] | None = None,
     region: str = EmulatedAws.region,
     members: str = "",
+    has_second_disk: bool = False,
 ) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
     """The volumes and groups that this version of kops creates. `volume` changes the etcd volumes.
 
-    `members` has a letter for each member, such as `abd`, instead of a number of nodes.
+    `members` has a letter for each member, such as `abd`, instead of a number of nodes. A second disk of the nodes,
+    from `spec.volumes`, has the same tags as their root volume.
     """
     letters = members or "abcde"[:control_plane_nodes]
     zone_of = {letter: region + zones[index % len(zones)] for index, letter in enumerate(letters)}
@@ -438,6 +441,7 @@ def _configuration(
             "max": 1,
             "root": {"volume_size": 64, "volume_type": "gp3"},
             "root_tagged": True,
+            "has_second_disk": has_second_disk,
             "tags": {
                 **common,
                 "Name": f"control-plane-{zone}-{letter}.masters.{name}",
@@ -524,6 +528,8 @@ def _create_group(aws: EmulatedAws, group: dict[str, Any]) -> None:
         "InstanceType": "m5.large",
         "BlockDeviceMappings": [{"DeviceName": "/dev/xvda", "Ebs": root}],
     }
+    if group.get("has_second_disk"):
+        data["BlockDeviceMappings"].append({"DeviceName": "/dev/xvdd", "Ebs": root})
     if group["root_tagged"]:
         data["TagSpecifications"] = [{"ResourceType": "volume", "Tags": tag_list(group["tags"])}]
     aws.boto("ec2").create_launch_template(LaunchTemplateName=group["name"], LaunchTemplateData=data)

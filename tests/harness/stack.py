@@ -28,8 +28,8 @@ class Stack:
         self.working: list[Cluster] = []
         self.audits: list[dict[str, Any]] = []
 
-    def add_cluster(self, name: str = "k8s.mycompany.tld", control_plane_nodes: int = 1) -> Cluster:
-        cluster = self.aws.cluster(name, control_plane_nodes=control_plane_nodes)
+    def add_cluster(self, name: str = "k8s.mycompany.tld", control_plane_nodes: int = 1, **options: Any) -> Cluster:
+        cluster = self.aws.cluster(name, control_plane_nodes=control_plane_nodes, **options)
         cluster.write_control_files(STORE.removeprefix("s3://"))
         # The audit warns of the version that the file has by default.
         spec = json.dumps({"memberCount": control_plane_nodes, "etcdVersion": "3.5.21"})

@@ -6,10 +6,10 @@ use std::cell::Cell;
 
 use clap::Args;
 use etcd_backup_aws::ec2;
-use etcd_backup_backups::prune::{Item, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
+use etcd_backup_backups::prune::{self, Item, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::backup::{Backup, BackupError, Selector};
+use etcd_backup_core::backup::{Accepted, Backup, BackupError, Selector};
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
 use etcd_backup_core::format::{count, short_list, utc};
@@ -81,6 +81,8 @@ struct Plan {
     /// The good backup that is newer than all that is deleted. `None` for a deleted cluster.
     backup: Option<Backup>,
     etcd_volumes: Vec<Volume>,
+    /// Why snapshots of root volumes are kept that might otherwise go.
+    lack: Option<AwsError>,
 }
 
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
@@ -92,6 +94,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
         now: Timestamp::now(),
         before: arguments.older_than.as_ref().map(|age| age.since),
         is_deleted: arguments.deleted,
+        only: None,
     };
     let plan = client.during("Reading the backups", make_plan(&request, &arguments, client)).await?;
     let mut text = plan.text(cluster);
@@ -123,6 +126,7 @@ pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Fail
     for (_, same) in failed.iter().into_group_map_by(|(_, error)| &error.code).into_iter().sorted_by_key(|it| it.0) {
         text += &format!("\n\nNot deleted: {}\n{}", same.iter().map(|(id, _)| id).join(" "), same[0].1);
     }
+    text.extend(plan.lack.iter().map(held));
     if !failed.is_empty() {
         text += &format!("\n\n{}", advice!("When that is solved, try again:").command(again).topic("costs"));
     }
@@ -140,9 +144,14 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
     let mut catalog = Catalog::new(aws, client.settings().await?, cluster).await.map_err(failure)?;
     let has_unfinished_restore = has_unfinished_restore(cluster, client).await?;
     let of_stack = client.list_in_stack(cluster).await;
-    catalog.backups.accepted = client.accepted_in(&of_stack).or(catalog.backups.accepted);
+    // `--local` works without the stack, but doesn't overrule it.
+    let counts = of_stack.has_answered() || !shell.is_local;
+    catalog.backups.accepted = match of_stack.record::<Accepted>("accepted") {
+        Err(_) if counts => Some(Accepted::unreadable()),
+        _ => client.accepted_in(&of_stack).or(catalog.backups.accepted),
+    };
     let promised = match of_stack.record("promised") {
-        Err(why) if request.keeps_promises() && !shell.is_local => {
+        Err(why) if request.keeps_promises() && counts => {
             let message =
                 advice!("Nothing of {cluster} is deleted, because the stack can't say which snapshots must stay:");
             return Err(Failure::new(ErrorKind::AwsError, message.then(why)));
@@ -163,10 +172,12 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
         }
         (Err((refusal, state)), _) => Err(refused(refusal, &state, arguments, client)),
         (Ok(items), _) => {
+            let is_held = items.iter().any(|item| item.reason == PruneReason::KeysUnknown);
+            let lack = prune::keys_written_at(&catalog).err().filter(|_| is_held).cloned();
             let (delete, keep) = items.into_iter().partition(Item::is_deleted);
             let of_etcd = leftovers.volumes.into_iter().filter(|volume| has_etcd_tag(&volume.tags));
             let etcd_volumes = of_etcd.sorted_by_key(|volume| volume.id.clone()).collect();
-            Ok(Plan { delete, keep, backup: backup.cloned(), etcd_volumes })
+            Ok(Plan { delete, keep, backup: backup.cloned(), etcd_volumes, lack })
         }
     }
 }
@@ -193,7 +204,7 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
         ClusterState::Deleted(deletion) => deletion.other_region(),
         _ => None,
     };
-    let (kind, why) = match (refusal, elsewhere) {
+    let (kind, why) = match (&refusal, elsewhere) {
         (Refusal::Deleted, Some(region)) => {
             let there = Shell { region: region.to_string(), ..shell.clone() };
             (
@@ -203,42 +214,41 @@ fn refused(refusal: Refusal, state: &ClusterState, arguments: &Arguments, client
         }
         (Refusal::NotInUse, _) => (
             ErrorKind::InvalidEvent,
-            advice!("its backups may be needed. {} To see what to do:", state.text())
-                .command(shell.audit(Some(cluster))),
+            advice!("{refusal} {} To see what to do:", state.text()).command(shell.audit(Some(cluster))),
         ),
         (Refusal::Deleted, _) => (
             ErrorKind::InvalidEvent,
             advice!("only its last backups are left in {}. If you never want it back, add --deleted:", shell.region)
                 .command(arguments.command(true, shell)),
         ),
-        (Refusal::NotDeleted, _) => (
-            ErrorKind::InvalidEvent,
-            advice!(
-                "--deleted is only for a cluster of which no etcd volume and no autoscaling group is left. {}",
-                state.text()
-            ),
-        ),
+        (Refusal::NotDeleted, _) => (ErrorKind::InvalidEvent, advice!("{refusal} {}", state.text())),
         (Refusal::RestoreUnfinished, _) => (
             ErrorKind::RestoreInProgress,
-            advice!("a restore is unfinished. To see how far it is:").command(shell.etcd_backup("status", cluster)),
+            advice!("{refusal} To see how far it is:").command(shell.etcd_backup("status", cluster)),
         ),
-        (Refusal::VolumeWaits(volume), _) => (ErrorKind::RestoreInProgress, shell.volume_waits(cluster, &volume)),
-        (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, "it has no good backup.".into()),
+        (Refusal::VolumeWaits(volume), _) => (ErrorKind::RestoreInProgress, shell.volume_waits(cluster, volume)),
+        (Refusal::NoGoodBackup, _) => (ErrorKind::NoBackup, advice!("{refusal}")),
+        (Refusal::AcceptedUnreadable, _) => {
+            (ErrorKind::RecordUnreadable, advice!("{refusal} To see what to do:").command(shell.audit(Some(cluster))))
+        }
         (Refusal::BackupTooOld(at), _) => (
             ErrorKind::NoBackup,
-            advice!("that would delete data newer than its last good backup, from {}. First take a backup:", utc(at))
+            advice!("that would delete data newer than its last good backup, from {}. First take a backup:", utc(*at))
                 .command(shell.etcd_backup("backup", cluster)),
         ),
     };
     Failure::new(kind, advice!("Nothing of {cluster} is deleted, because").and(why).topic("costs"))
 }
 
-/// Deletes one after the other, and goes on if AWS refuses. Returns what is gone, and what has stayed.
+/// Deletes one after the other, and goes on if AWS refuses. Returns what is gone, and what AWS has refused.
 async fn delete<'a>(items: &'a [Item], client: &Client<'_>) -> (Vec<&'a Resource>, Vec<(&'a Resource, AwsError)>) {
     let done = Cell::new(0);
     let work = async {
         let (mut deleted, mut failed) = (Vec::new(), Vec::new());
-        for Item { id, .. } in items {
+        for Item { id, waits_for_others, .. } in items {
+            if *waits_for_others && !failed.is_empty() {
+                break;
+            }
             let answer = match id {
                 Resource::Snapshot(id) => ec2::delete_snapshot(&client.aws, id).await,
                 Resource::Volume(id) => ec2::delete_volume(&client.aws, id).await,
@@ -264,6 +274,7 @@ impl Plan {
         if !rows.is_empty() {
             text += &format!("\n\n{}", table(&rows));
         }
+        text.extend(self.lack.iter().map(held));
         let Some(newest) = self.delete.iter().map(|item| item.at).max() else {
             return text;
         };
@@ -299,12 +310,18 @@ impl Plan {
     }
 }
 
+fn held(error: &AwsError) -> String {
+    format!("\n\nThe snapshots of root volumes stay, because {error}")
+}
+
 /// A row for each reason. The few snapshots that are kept as an exception are named.
 fn rows(label: &str, items: &[Item]) -> Vec<Vec<String>> {
     let by_reason = items.iter().map(|item| (item.reason, &item.id)).into_group_map();
     let row = |(index, (reason, ids)): (usize, (PruneReason, Vec<&Resource>))| {
         let why = match reason {
-            PruneReason::OtherCluster | PruneReason::NewestRoot => format!("{reason}: {}", short_list(&ids, 3)),
+            PruneReason::OtherCluster | PruneReason::NewestRoot | PruneReason::Keys => {
+                format!("{reason}: {}", short_list(&ids, 3))
+            }
             _ => reason.to_string(),
         };
         vec![format!("  {}", if index == 0 { label } else { "" }), amount(ids), why]

@@ -2,18 +2,21 @@
 //!
 //! `prune` decides what may go. This only takes the part of it that is certainly of a control-plane node's root volume.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use etcd_backup_aws::dlm::Policy;
 use etcd_backup_aws::ec2;
-use etcd_backup_backups::prune::{Leftovers, PruneReason, Recorded, Request, Resource};
+use etcd_backup_backups::prune::{self, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
-use etcd_backup_core::backup::{BackupError, TAKEN_TOGETHER};
+use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::cluster::Snapshot;
 use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME, OURS};
-use etcd_backup_core::ids::{ClusterName, SnapshotId};
-use etcd_backup_core::restore::Problem;
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use etcd_backup_core::error::AwsError;
+use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::restore::{Action, Event, Problem};
 use etcd_backup_core::settings::Settings;
+use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;
 
 use crate::context::Context;
@@ -22,74 +25,111 @@ use crate::locks::KnownLocks;
 /// The EBS CSI driver adds this tag to the disk of each pod.
 const OF_CSI_DRIVER: &str = "ebs.csi.aws.com/cluster";
 
+/// Why expired snapshots are left.
+pub enum Stop {
+    /// A fact is unknown on which a reason to keep them depends.
+    Unread(Problem),
+    Unsafe(Refusal),
+    NotDeleted(AwsError),
+}
+
+impl<T: Into<Problem>> From<T> for Stop {
+    fn from(error: T) -> Self {
+        Self::Unread(error.into())
+    }
+}
+
+impl Stop {
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Unread(problem) => problem.outage().is_some(),
+            Self::Unsafe(_) => false,
+            Self::NotDeleted(error) => error.is_transient,
+        }
+    }
+
+    /// It follows "because".
+    pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> String {
+        let why = match self {
+            Self::Unread(problem) => problem.text(&Event::new(Action::Check, cluster), shell).beginning().into(),
+            Self::Unsafe(refusal) => refusal.to_string(),
+            Self::NotDeleted(error) => return error.to_string(),
+        };
+        format!("the clean-up is held: {why}")
+    }
+}
+
 /// Counts each deleted snapshot in `deleted`, so that the number is also right after an error.
 pub async fn root_snapshots(
     context: Context<'_>,
     cluster: &ClusterName,
     locks: &mut KnownLocks,
     deleted: &mut usize,
-) -> Result<(), Problem> {
+) -> Result<(), Stop> {
     let mut catalog = Catalog::new(context.aws, context.settings, cluster).await?;
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
     let (leftovers, now) = (Leftovers::read(&catalog, locks.all(context.aws).await?).await?, Timestamp::now());
     let expired = expired_roots(&leftovers, cluster, context.settings, now);
-    if expired.is_empty() || catalog.backups.is_accepted_unreadable() {
+    if expired.is_empty() {
         return Ok(());
     }
     let (restores, ledger) = tokio::try_join!(context.records.restores(cluster), context.records.ledger(cluster))?;
     let promised = ledger.promised(now).map(|(id, _)| id.clone()).collect();
     let recorded = Recorded { has_unfinished_restore: restores.unfinished().is_some(), promised };
     let chosen = match select::pick(&mut catalog).await {
-        // The check reports these.
-        Err(BackupError::NoBackup(_) | BackupError::Doubtful(_)) => return Ok(()),
-        picked => picked?.0,
+        Err(BackupError::NoBackup(_) | BackupError::Doubtful(_)) => None,
+        picked => Some(picked?.0),
     };
-    let request = Request { cluster: cluster.clone(), now, before: None, is_deleted: false };
-    let mut refusal = None;
-    for item in leftovers.judge(&mut catalog, &request, &recorded, Some(&chosen)).await?.unwrap_or_default() {
-        if let (Resource::Snapshot(id), PruneReason::Orphaned) = (&item.id, item.reason)
-            && expired.contains(id)
-        {
+    let request = Request { cluster: cluster.clone(), now, before: None, is_deleted: false, only: Some(expired) };
+    let items = leftovers.judge(&mut catalog, &request, &recorded, chosen.as_ref()).await?;
+    let items = items.map_err(|(refusal, _)| Stop::Unsafe(refusal))?;
+    if items.iter().any(|item| item.reason == PruneReason::KeysUnknown) {
+        prune::keys_written_at(&catalog).map_err(AwsError::clone)?;
+    }
+    let mut outcome = Ok(());
+    for item in items {
+        if let (Resource::Snapshot(id), PruneReason::Orphaned) = (&item.id, item.reason) {
             match ec2::delete_snapshot(context.aws, id).await {
                 Ok(()) => {
                     tracing::info!(snapshot = %id, "root snapshot deleted");
                     *deleted += 1;
                 }
-                Err(error) if error.is_transient => return Err(error.into()),
+                Err(error) if error.is_transient => return Err(Stop::NotDeleted(error)),
                 // For example, an image is based on it. The others can still go.
-                Err(error) => refusal = Some(error),
+                Err(error) => outcome = Err(Stop::NotDeleted(error)),
             }
         }
     }
-    refusal.map_or(Ok(()), |error| Err(error.into()))
+    outcome
 }
 
-/// The snapshots that the managed policy has taken of root volumes which are gone, and that are past their retention.
-fn expired_roots<'a>(
-    leftovers: &'a Leftovers,
+/// The snapshots that the stack's schedules have taken of root volumes which are gone, and that are past their retention.
+fn expired_roots(
+    leftovers: &Leftovers,
     cluster: &ClusterName,
     settings: &Settings,
     now: Timestamp,
-) -> HashSet<&'a SnapshotId> {
+) -> BTreeSet<Resource> {
     let Leftovers { policies, snapshots, volumes, .. } = leftovers;
     if !policies.ours.first().is_some_and(Policy::is_adopted) {
-        return HashSet::new();
+        return BTreeSet::new();
     }
     // A tool may have copied a node's tags to another disk. Then an earlier snapshot may still show what that is.
     let others = snapshots.iter().filter(|one| !is_of_root_volume(one, cluster)).map(|one| &one.volume_id);
     let spared = HashSet::<_>::from_iter(others.chain(volumes.iter().map(|volume| &volume.id)));
     let expired = policies.orphans(snapshots, |_| None).into_iter().filter(|(one, orphan)| {
-        // `prune` keeps the keys of an earlier cluster when it judges its etcd snapshots, which may be a little later.
-        let age = now.duration_since(one.started) - TAKEN_TOGETHER;
         // Somebody may have lowered the policy's retention, or converge hasn't raised it yet.
         let wanted = settings.schedules().find(|schedule| schedule.has_taken(one));
         let retention =
             wanted.map(|wanted| wanted.interval() * wanted.retain_count).unwrap_or_default().max(orphan.retention);
-        policies.is_of_present_policy(one) && !spared.contains(&one.volume_id) && age > retention
+        policies.is_of_present_policy(one)
+            && matches!(one.schedule(), Some(SCHEDULE_NAME | HOURLY_SCHEDULE_NAME))
+            && !spared.contains(&one.volume_id)
+            && now.duration_since(one.started) > retention
     });
-    expired.map(|(snapshot, _)| &snapshot.id).collect()
+    expired.map(|(snapshot, _)| Resource::Snapshot(snapshot.id.clone())).collect()
 }
 
 /// Whether a snapshot has the tags that kops gives to the root volume of a control-plane node, and none of another disk.

@@ -47,6 +47,8 @@ pub struct Catalog<'a> {
     pub(crate) records: Records<'a>,
     /// Why the restores and the accepted cluster are unknown. Whoever must notice a loss fails with this.
     pub records_failure: Option<RecordsError>,
+    /// Why it is unknown which backups were read before. A plan only loses time by that.
+    pub(crate) verifications_failure: Option<AwsError>,
     /// Whether this runs in the command, and not in a Lambda function.
     pub(crate) is_local: bool,
     pub cluster: ClusterName,
@@ -95,6 +97,11 @@ impl<'a> Catalog<'a> {
         // still be chosen if the record can't be read.
         let (recorded, records_failure) = recorded.map_or_else(|error| (None, Some(error)), |read| (Some(read), None));
         let (recorded, accepted) = recorded.unwrap_or_default();
+        let (known, verifications_failure) = match known {
+            Err(RecordsError::Aws(error)) => (BTreeMap::new(), Some(error)),
+            // If the file can't be used, `records_failure` says so.
+            known => (known.unwrap_or_default(), None),
+        };
         let mut restores = times_of_restores(&snapshots);
         restores.extend(recorded.done().map(|restore| restore.started_at));
         let mut backups =
@@ -113,6 +120,7 @@ impl<'a> Catalog<'a> {
             aws,
             records,
             records_failure,
+            verifications_failure,
             is_local: settings.is_local(),
             cluster: cluster.clone(),
             kept: None,
@@ -417,7 +425,7 @@ fn worth_remembering(backups: &Backups, now: Timestamp) -> impl Iterator<Item = 
     backups.all.iter().filter(is_needed).map(|backup| &backup.id)
 }
 
-fn is_rollback_of_main(snapshot: &Snapshot) -> bool {
+pub(crate) fn is_rollback_of_main(snapshot: &Snapshot) -> bool {
     let member = snapshot.tags.get(RESTORE_MEMBER).and_then(|member| member.split_once('/'));
     snapshot.is_usable() && member.is_some_and(|(etcd_cluster, _)| etcd_cluster == MAIN)
 }

@@ -1,6 +1,7 @@
 //! Finds the snapshots and volumes that nobody needs any more, for the command `prune` and for the daily run.
 
 mod decide;
+mod roots;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use etcd_backup_core::ids::SnapshotId;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
+use jiff::Timestamp;
 
 use self::decide::{Decision, Facts, decide};
 pub use self::decide::{Item, PruneReason, Refusal, Request, Resource};
@@ -78,7 +80,7 @@ impl Leftovers {
                 snapshots: &self.snapshots,
                 locks: &self.locks,
                 promised: &recorded.promised,
-                keys_written_at: catalog.state_store.keys_written_at,
+                keys_written_at: keys_written_at(catalog),
             };
             match decide(request, &facts) {
                 Decision::Read(backup) => drop(catalog.metadata(&backup).await?),
@@ -87,4 +89,17 @@ impl Leftovers {
             }
         }
     }
+}
+
+/// When the oldest private key in the state store was written, if there is any.
+///
+/// # Errors
+///
+/// If that is unknown, or which Kubernetes clusters the backups have. Then any root snapshot may have the last old keys.
+pub fn keys_written_at<'a>(catalog: &'a Catalog) -> Result<Option<Timestamp>, &'a AwsError> {
+    let store = &catalog.state_store;
+    let written_at = store.keys.written_at()?;
+    // The spec says where kops's backups are.
+    let lack = store.failure.as_ref().or_else(|| store.errors().find(|error| error.is_transient));
+    lack.or(catalog.verifications_failure.as_ref()).map_or(Ok(written_at), Err)
 }

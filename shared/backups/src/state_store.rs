@@ -9,8 +9,8 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
-    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, CREATED, LostFiles, S3Prefix, SPEC, Spec, StateStore, StateStoreWarning,
-    version,
+    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, CREATED, Keys, LostFiles, S3Prefix, SPEC, Spec, StateStore,
+    StateStoreWarning, is_key, version,
 };
 use etcd_data::ReadError;
 use futures::future::{join_all, try_join_all};
@@ -36,8 +36,10 @@ pub async fn read(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> Stat
     let one = match (found.into_iter().next(), failures.into_iter().next()) {
         (Some(found), _) => found,
         // The cluster may be in the one that can't be read.
-        (None, failure @ Some(_)) => StateStore { failure, ..StateStore::default() },
-        (None, None) => empty.into_iter().next().unwrap_or_default(),
+        (None, Some(error)) => {
+            StateStore { keys: Keys::Unlisted(error.clone()), failure: Some(error), ..StateStore::default() }
+        }
+        (None, None) => empty.into_iter().find_or_first(|one| one.keys.written_at().is_err()).unwrap_or_default(),
     };
     let searched = settings.state_stores.clone();
     StateStore { searched, found_in, ..one }
@@ -76,8 +78,7 @@ async fn read_one(
     let private_keys = home.join("pki/private");
     let (spec, mut keys) = tokio::join!(read_spec(aws, &home), s3::list(aws, &private_keys, ""));
     if let Ok(keys) = &mut keys {
-        // Some tools make an empty object for each folder, which stays when the keys are deleted.
-        keys.retain(|name, _| !name.is_empty() && !name.ends_with('/'));
+        keys.retain(|path, file| is_key(path, file.size_bytes));
     }
     let spec = spec.unwrap_or_else(|warning| {
         warnings.push(*warning);
@@ -111,8 +112,11 @@ async fn read_one(
     } else {
         None
     };
-    let keys_written_at = keys.iter().flat_map(BTreeMap::values).filter_map(|key| key.written_at).min();
-    warnings.extend(keys.err().map(StateStoreWarning::PrivateKeysUnknown));
+    warnings.extend(keys.as_ref().err().cloned().map(StateStoreWarning::PrivateKeysUnknown));
+    let keys = keys.map_or_else(Keys::Unlisted, |files| Keys::Listed {
+        sets: files.keys().filter_map(|path| Some(path.split_once('/')?.0.to_owned())).collect(),
+        written_at: files.values().filter_map(|key| key.written_at).min(),
+    });
     let has_files = has_keys || spec.is_some() || backup_stores.iter().any(BackupStore::exists);
     Ok(StateStore {
         found_in: if has_files { vec![store.clone()] } else { Vec::new() },
@@ -121,7 +125,7 @@ async fn read_one(
         spec_written_at,
         backup_stores,
         lost_files,
-        keys_written_at,
+        keys,
         archived: archived.into_iter().flatten().collect(),
         warnings,
         ..StateStore::default()

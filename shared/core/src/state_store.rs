@@ -3,6 +3,7 @@
 mod backup_store;
 mod deletion;
 mod error;
+mod keys;
 mod s3_prefix;
 mod spec;
 mod unchecked;
@@ -14,6 +15,7 @@ pub use self::backup_store::{
 };
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
 pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
+pub use self::keys::{Keys, is_key};
 pub use self::s3_prefix::S3Prefix;
 pub use self::spec::{EtcdClusterSpec, MemberSpec, Spec, minor_version, version};
 pub use self::unchecked::Unchecked;
@@ -35,8 +37,7 @@ pub struct StateStore {
     pub backup_stores: Vec<BackupStore>,
     /// The cluster's folder, if it has no private keys.
     pub lost_files: Option<LostFiles>,
-    /// When the oldest of the private keys was written.
-    pub keys_written_at: Option<Timestamp>,
+    pub keys: Keys,
     /// The private keys and control files that control-plane nodes can't read.
     pub archived: ArchivedFiles,
     /// The parts that could not be read.

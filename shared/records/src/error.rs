@@ -28,6 +28,8 @@ pub enum RecordsError {
          finish or cancel it."
     )]
     OtherFormat(ClusterName),
+    #[error("The audit's record of {0} can't be read. The next audit writes it again.")]
+    UnreadableLedger(ClusterName),
 }
 
 impl From<RecordsError> for Error {
@@ -35,9 +37,9 @@ impl From<RecordsError> for Error {
         match error {
             RecordsError::Aws(error) => error.into(),
             RecordsError::File { .. } => Self::new(ErrorKind::FileError, error.to_string()),
-            RecordsError::UnreadableRestore { .. } | RecordsError::OtherFormat(_) => {
-                Self::new(ErrorKind::RecordUnreadable, error.to_string())
-            }
+            RecordsError::UnreadableRestore { .. }
+            | RecordsError::OtherFormat(_)
+            | RecordsError::UnreadableLedger(_) => Self::new(ErrorKind::RecordUnreadable, error.to_string()),
         }
     }
 }

@@ -171,13 +171,17 @@ impl<'a> Records<'a> {
         self.read(&alerts_key(cluster)).await
     }
 
-    /// The ledger in the audit's record of a cluster.
+    /// The ledger in the audit's record of a cluster. It is only empty if the audit has promised nothing.
     pub async fn ledger(self, cluster: &ClusterName) -> Result<Ledger, RecordsError> {
         #[derive(Deserialize)]
         struct Part {
+            #[serde(default)]
             ledger: Ledger,
         }
-        Ok(self.alerts::<Part>(Some(cluster)).await?.entries.pop().map(|part| part.ledger).unwrap_or_default())
+        let key = alerts_key(Some(cluster));
+        let Some(item) = self.get(&key).await? else { return Ok(Ledger::default()) };
+        let part = readable::<Part>(&key, &item).entries.pop();
+        part.map(|part| part.ledger).ok_or_else(|| RecordsError::UnreadableLedger(cluster.clone()))
     }
 
     /// Reads a record by its key. It is empty if it doesn't exist.
@@ -343,10 +347,9 @@ impl<'a> Records<'a> {
         Ok(())
     }
 
-    /// The backups of a cluster that somebody has read. This only saves time, so it is empty if it can't be read.
-    pub async fn verifications(self, cluster: &ClusterName) -> BTreeMap<BackupId, Verification> {
-        let item = self.get(&format!("{cluster}{BACKUPS}")).await;
-        verifications(&item.ok().flatten().unwrap_or_default())
+    /// The backups of a cluster that somebody has read.
+    pub async fn verifications(self, cluster: &ClusterName) -> Result<BTreeMap<BackupId, Verification>, RecordsError> {
+        Ok(verifications(&self.get(&format!("{cluster}{BACKUPS}")).await?.unwrap_or_default()))
     }
 
     /// Records the result of reading a backup, if there is one, and forgets what is known about others.

@@ -9,6 +9,7 @@ permissions.
 import os
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -168,6 +169,8 @@ class EmulatedAws:
         self.deleting_volumes: dict[str, dict[str, Any]] = {}
         self.watched_clusters: dict[str, control_plane.WatchedCluster] = {}
         self.living_etcds: dict[str, LivingEtcd] = {}
+        # By cluster: how often kops has made new private keys. A root volume and its snapshots have it as `keys`.
+        self.keys: Counter[str] = Counter()
         self.nodes_look_soon = False
         # By cluster: what happens after a control-plane node has attached a volume. It gets the etcd cluster and the
         # volume's id.
@@ -335,6 +338,7 @@ class EmulatedAws:
         volume.last_snapshot_at = self.now
         snapshot.kms_key_id = volume.kms_key_id
         snapshot.image = getattr(volume, "image", None)
+        snapshot.keys = getattr(volume, "keys", None)
 
         def cut() -> None:
             snapshot.live_until = self.now if volume.attachment else getattr(volume, "live_until", None)

@@ -161,6 +161,8 @@ def complete_launches(aws: "EmulatedAws") -> None:
             tags = convert_tag_spec(data.get("TagSpecifications", [])).get("volume", {})
             for device in instance.block_device_mapping.values():
                 aws.ec2.tags[device.volume_id].update(tags)
+            if root := instance.block_device_mapping.get("/dev/xvda"):
+                aws.ec2.volumes[root.volume_id].keys = aws.keys[tags.get("KubernetesCluster")]
 
 
 # Control-plane nodes

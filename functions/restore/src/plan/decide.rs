@@ -146,7 +146,7 @@ fn is_other_cluster(situation: &Situation, data: Option<&DataToWrite>) -> bool {
 fn is_created_again(situation: &Situation, backup: &Backup) -> bool {
     let inventory = &situation.inventory;
     let is_etcd = |volume: &&Volume| has_etcd_tag(&volume.tags) || volume.tags.contains_key(REPLACED_BY);
-    inventory.state_store.keys_written_at > Some(backup.at)
+    inventory.state_store.keys.written_at().is_ok_and(|at| at > Some(backup.at))
         && inventory.volumes.iter().filter(is_etcd).any(|volume| !volume.is_from_snapshot && volume.created > backup.at)
 }
 

@@ -169,10 +169,8 @@ async fn clean_up(visit: Visit<'_>, run: &mut DailyRun, locks: &mut KnownLocks) 
     let work = Box::pin(clean_up::root_snapshots(context, cluster, locks, &mut deleted));
     // Other clusters wait. A later review goes on with the rest.
     let outcome = timeout(context.time_left() / 5, work).await;
-    run.awaits_clean_up = outcome.as_ref().map_or(true, |done| done.as_ref().is_err_and(|it| it.outage().is_some()));
-    let problem = outcome.ok().and_then(Result::err);
-    run.clean_up_failure =
-        problem.map(|it| it.text(&Event::new(Action::Check, cluster), context.shell).beginning().into());
+    run.awaits_clean_up = outcome.as_ref().map_or(true, |done| done.as_ref().is_err_and(clean_up::Stop::is_transient));
+    run.clean_up_failure = outcome.ok().and_then(Result::err).map(|stop| stop.text(cluster, context.shell));
     let now = Timestamp::now();
     run.deleted_snapshots.retain(|(at, _)| now < *at + WEEK);
     run.deleted_snapshots.extend((deleted > 0).then_some((now, deleted)));

@@ -8,17 +8,18 @@ use etcd_backup_aws::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, Source, Verification};
 use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR, cluster_of};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
+use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::Serialize;
 
-/// It takes longer than this to delete a cluster and create it again.
-const SAME_CLUSTER_WITHIN: SignedDuration = SignedDuration::from_mins(5);
+use super::roots::Roots;
+use crate::catalog::is_rollback_of_main;
 
-/// What the person has asked for. The daily run asks for nothing special.
+/// What a person or the daily run has asked for.
 pub struct Request {
     pub cluster: ClusterName,
     pub now: Timestamp,
@@ -26,6 +27,8 @@ pub struct Request {
     pub before: Option<Timestamp>,
     /// Whether the person has said that the cluster was deleted.
     pub is_deleted: bool,
+    /// The daily run only asks about these.
+    pub only: Option<BTreeSet<Resource>>,
 }
 
 impl Request {
@@ -51,8 +54,8 @@ pub struct Facts<'a> {
     pub locks: &'a Locks,
     /// The snapshots that the audit would miss.
     pub promised: &'a BTreeSet<SnapshotId>,
-    /// When the oldest private key in the state store was written.
-    pub keys_written_at: Option<Timestamp>,
+    /// See [`super::keys_written_at`].
+    pub keys_written_at: Result<Option<Timestamp>, &'a AwsError>,
 }
 
 pub enum Decision {
@@ -64,18 +67,27 @@ pub enum Decision {
     Prune(Vec<Item>),
 }
 
-#[derive(Debug, PartialEq, Eq)]
+/// Why nothing is deleted. The text follows "because".
+#[derive(Debug, PartialEq, Eq, strum::Display)]
 pub enum Refusal {
+    #[strum(to_string = "its backups may be needed.")]
     NotInUse,
     /// The cluster was deleted, and the person hasn't said so.
+    #[strum(to_string = "only its last backups are left.")]
     Deleted,
     /// The person has said so, but it isn't true.
+    #[strum(to_string = "--deleted is only for a cluster of which no etcd volume and no autoscaling group is left.")]
     NotDeleted,
+    #[strum(to_string = "a restore is unfinished.")]
     RestoreUnfinished,
-    /// A restore has created this volume, and has neither used nor deleted it.
+    #[strum(to_string = "a restore has neither used nor deleted its volume {0}.")]
     VolumeWaits(VolumeId),
+    #[strum(to_string = "the record of the data that it should have can't be read.")]
+    AcceptedUnreadable,
+    #[strum(to_string = "it has no good backup.")]
     NoGoodBackup,
-    /// The data in the chosen backup is from this time, and something newer would be deleted.
+    /// With the time of the data in the chosen backup.
+    #[strum(to_string = "that would delete data newer than its last good backup.")]
     BackupTooOld(Timestamp),
 }
 
@@ -86,6 +98,9 @@ pub struct Item {
     #[serde(skip)]
     pub at: Timestamp,
     pub reason: PruneReason,
+    /// Whether it has the keys for snapshots that go before it. It must stay if one of them can't be deleted.
+    #[serde(skip)]
+    pub waits_for_others: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
@@ -124,6 +139,10 @@ pub enum PruneReason {
     NewestRoot,
     #[strum(to_string = "the last good backup of an earlier Kubernetes cluster, and its keys")]
     OtherCluster,
+    #[strum(to_string = "has the keys for a snapshot of main")]
+    Keys,
+    #[strum(to_string = "may have the last copy of old keys")]
+    KeysUnknown,
     #[strum(to_string = "a backup of the volume can't be read")]
     Unreadable,
 }
@@ -142,7 +161,10 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
         return Decision::Refuse(refusal);
     }
     let mut items = items(request, facts);
+    items.retain(|item| request.only.as_ref().is_none_or(|only| only.contains(&item.id)));
+    let roots = Roots::new(facts.snapshots, facts.policies);
     if request.is_deleted {
+        keep_keys(&mut items, &roots, facts.snapshots);
         return Decision::Prune(items);
     }
     if request.keeps_promises() {
@@ -153,28 +175,30 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     else {
         return Decision::Refuse(Refusal::NoGoodBackup);
     };
-    keep(&mut items, PruneReason::NewestRoot, root_at(request.now, facts));
+    keep(&mut items, PruneReason::NewestRoot, resources(roots.at(request.now)));
     let data_at = present.state_at(chosen.at);
     if items.iter().any(|item| item.is_deleted() && item.at >= data_at) {
         return Decision::Refuse(Refusal::BackupTooOld(data_at));
     }
 
-    let deleted = BTreeSet::from_iter(items.iter().filter(|item| item.is_deleted()).map(|item| item.id.clone()));
+    let deleted = deleted(&items);
     let going = facts.backups.filter(|backup| resource(backup).is_some_and(|id| deleted.contains(&id)));
     if let Some(unread) = next_to_read(&going) {
         return Decision::Read(unread.clone());
     }
-    for last in last_of_other_clusters(&going, present) {
-        keep(&mut items, PruneReason::OtherCluster, resource(&last).into_iter().chain(root_at(last.at, facts)));
-    }
     // The last backup of an earlier cluster may stay for another reason, such as its lock.
-    let staying = last_of_other_clusters(facts.backups, present);
-    keep(&mut items, PruneReason::OtherCluster, staying.iter().filter_map(|last| root_at(last.at, facts)));
+    for last in [&going, facts.backups].into_iter().flat_map(|backups| last_of_other_clusters(backups, present)) {
+        keep(&mut items, PruneReason::OtherCluster, resource(&last).into_iter().chain(resources(roots.at(last.at))));
+    }
     // A cluster that was deleted, created again and restored has its old data, but may have new keys.
-    let with_old_keys =
-        roots(facts).filter(|one| Some(one.started) < facts.keys_written_at).max_by_key(|one| one.started);
-    keep(&mut items, PruneReason::OtherCluster, with_old_keys.map(|one| Resource::Snapshot(one.id.clone())));
+    if let Ok(Some(at)) = facts.keys_written_at {
+        keep(&mut items, PruneReason::OtherCluster, resources(roots.before(at)));
+    }
     keep(&mut items, PruneReason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
+    keep_keys(&mut items, &roots, facts.snapshots);
+    if facts.keys_written_at.is_err() {
+        keep(&mut items, PruneReason::KeysUnknown, resources(roots.all()));
+    }
     Decision::Prune(items)
 }
 
@@ -188,6 +212,10 @@ fn refusal(request: &Request, facts: &Facts) -> Option<Refusal> {
         return Some(Refusal::VolumeWaits(waiting.id.clone()));
     }
     match (&facts.state, request.is_deleted) {
+        // An etcd that was emptied would pass for the cluster's own.
+        (ClusterState::InUse { .. }, false) if facts.backups.is_accepted_unreadable() => {
+            Some(Refusal::AcceptedUnreadable)
+        }
         (ClusterState::InUse { .. }, false) | (ClusterState::Deleted(_), true) => None,
         (ClusterState::Deleted(_), false) => Some(Refusal::Deleted),
         (_, true) => Some(Refusal::NotDeleted),
@@ -242,11 +270,12 @@ fn items(request: &Request, facts: &Facts) -> Vec<Item> {
         id: Resource::Snapshot(snapshot.id.clone()),
         at: snapshot.started,
         reason: reason_for(snapshot),
+        waits_for_others: false,
     }));
     for volume in volumes.values().filter(|volume| volume.tags.contains_key(REPLACED_BY)) {
         let (at, reason) =
             left_at(&volume.id).map_or_else(|why| (volume.created, why), |at| (at, PruneReason::Replaced));
-        items.push(Item { id: Resource::Volume(volume.id.clone()), at, reason });
+        items.push(Item { id: Resource::Volume(volume.id.clone()), at, reason, waits_for_others: false });
     }
     items.sort_by_key(|item| (item.reason != PruneReason::Written, item.at, item.id.clone()));
     items
@@ -284,24 +313,23 @@ fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Op
     }
 }
 
-/// The snapshot of a root volume that has the private keys of the cluster at this time.
-///
-/// After `kops delete cluster`, it may have the only copy of them.
-fn root_at(at: Timestamp, facts: &Facts) -> Option<Resource> {
-    let nearest = roots(facts).min_by_key(|one| {
-        let later_by = one.started.duration_since(at);
-        (later_by > SAME_CLUSTER_WITHIN, later_by.abs(), &one.id)
-    })?;
-    Some(Resource::Snapshot(nearest.id.clone()))
+/// Keeps the keys of each volume of `main` of which a snapshot stays. Those of the other volumes go last.
+fn keep_keys<'a>(items: &mut [Item], roots: &Roots<'a>, snapshots: &'a [Snapshot]) {
+    let is_of_main = |one: &&Snapshot| one.may_be_of_main() || is_rollback_of_main(one);
+    let with_data =
+        snapshots.iter().filter(is_of_main).filter(|one| !one.is_copy() && one.state != SnapshotState::Error);
+    let going = deleted(items);
+    let staying = with_data.clone().filter(|one| !going.contains(&Resource::Snapshot(one.id.clone())));
+    keep(items, PruneReason::Keys, resources(roots.of_volumes(staying)));
+    let of_all = BTreeSet::from_iter(resources(roots.of_volumes(with_data)));
+    for item in items.iter_mut() {
+        item.waits_for_others = item.is_deleted() && of_all.contains(&item.id);
+    }
+    items.sort_by_key(|item| item.waits_for_others);
 }
 
-/// The snapshots of root volumes that can be used.
-fn roots<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Snapshot> {
-    let policies = facts.policies;
-    facts
-        .snapshots
-        .iter()
-        .filter(move |one| one.is_of_root() && one.state == SnapshotState::Completed && policies.owns(one))
+fn resources(snapshots: Vec<&Snapshot>) -> impl Iterator<Item = Resource> {
+    snapshots.into_iter().map(|one| Resource::Snapshot(one.id.clone()))
 }
 
 /// The next backup to read until the last good one of each Kubernetes cluster on each volume is known.
@@ -357,6 +385,10 @@ fn is_unreadable(backup: &Backup, backups: &Backups) -> bool {
 
 fn resource(backup: &Backup) -> Option<Resource> {
     backup.id.snapshot().cloned().map(Resource::Snapshot)
+}
+
+fn deleted(items: &[Item]) -> BTreeSet<Resource> {
+    items.iter().filter(|item| item.is_deleted()).map(|item| item.id.clone()).collect()
 }
 
 /// Keeps those of these resources that would be deleted.

@@ -9,6 +9,7 @@ use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
 use etcd_backup_core::cluster::tags::{DLM_SCHEDULE, Tags};
 use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::dlm::SCHEDULE_NAME;
+use etcd_backup_core::error::AwsError;
 use etcd_backup_core::lock::{Lock, LockMode, Locks, days};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{Deletion, Files};
@@ -36,6 +37,7 @@ struct World {
     volumes: Vec<Volume>,
     snapshots: Vec<Snapshot>,
     locks: Locks,
+    keys_written_at: Result<Option<Timestamp>, AwsError>,
     /// What reading finds in each snapshot.
     contents: BTreeMap<String, Verification>,
 }
@@ -78,7 +80,7 @@ impl World {
             details: PolicyDetails::builder().target_tags(target.build()).schedules(daily.build()).build(),
         };
         let mut world = Self {
-            request: Request { cluster: "k8s".into(), now: NOW, before: None, is_deleted: false },
+            request: Request { cluster: "k8s".into(), now: NOW, before: None, is_deleted: false, only: None },
             state: ClusterState::InUse { volumes: BTreeSet::new(), backed_up_at: None },
             has_unfinished_restore: false,
             chosen: Some("newest"),
@@ -86,6 +88,7 @@ impl World {
             volumes: Vec::new(),
             snapshots: Vec::new(),
             locks: Locks::new(),
+            keys_written_at: Ok(None),
             contents: BTreeMap::new(),
         };
         world.keeping(14).volume("live", 20, MEMBER).attach().snapshot("newest", "live", 0, DLM);
@@ -221,7 +224,7 @@ impl World {
                 snapshots: &self.snapshots,
                 locks: &self.locks,
                 promised: &Default::default(),
-                keys_written_at: None,
+                keys_written_at: self.keys_written_at.as_ref().copied(),
             };
             match decide(&self.request, &facts) {
                 Decision::Read(backup) => next = Some(backup),
@@ -327,7 +330,10 @@ fn the_keys_of_each_earlier_cluster_stay_beside_its_backup() {
     for age_days in [43, 42, 39, 30, 29, 1] {
         world.snapshot(&age_days.to_string(), "root", age_days, ROOT);
     }
-    assert_eq!(world.outcome(), "43 42:OtherCluster c:OtherCluster 39 30:OtherCluster b:OtherCluster 29 1:Retained");
+    assert_eq!(
+        world.outcome(),
+        "43 42:OtherCluster c:OtherCluster 39:Keys 30:OtherCluster b:OtherCluster 29 1:Retained"
+    );
 }
 
 #[test]
@@ -339,6 +345,42 @@ fn the_newest_snapshot_of_a_root_volume_stays() {
         (
             |it| it.snapshot("1", "root", 22, ROOT).snapshot("2", "root", 21, ROOT).being(SnapshotState::Error),
             "1:NewestRoot 2",
+        ),
+    ]);
+}
+
+#[test]
+fn keys_stay_with_their_data() {
+    fn roots(world: &mut World) -> &mut World {
+        for age_days in [23, 22, 21, 20] {
+            world.snapshot(&age_days.to_string(), "root", age_days, ROOT);
+        }
+        world.snapshot("1", "next", 0, ROOT)
+    }
+    fn disk<'a>(world: &'a mut World, id: &str, age_days: i32) -> &'a mut World {
+        world.snapshot(id, "second", age_days, ROOT)
+    }
+    check(&[
+        (|it| roots(it), "23 22 21 20 1:Retained"),
+        (|it| roots(it).orphan(), "23 22 orphan 20 1:Retained 21"),
+        (|it| roots(it).orphan().lock("orphan"), "23 22 21:Keys orphan:Locked 20 1:Retained"),
+        (|it| roots(it).orphan().being(SnapshotState::Error), "23 22 21 orphan 20 1:Retained"),
+        (|it| roots(it).snapshot("own", "gone", 22, MEMBER), "23 22:Keys own:NotOurs 21 20 1:Retained"),
+        // No root snapshot is from the time of the volume, so either neighbour may have its keys.
+        (|it| roots(it).snapshot("own", "gone", 19, MEMBER), "23 22 21 20:Keys own:NotOurs 1:Retained"),
+        (|it| roots(it).snapshot("own", "gone", 30, MEMBER), "own:NotOurs 23:Keys 22 21 20 1:Retained"),
+        (|it| disk(disk(roots(it), "b22", 22), "b21", 21).orphan(), "23 22 b22 orphan 20 1:Retained 21 b21"),
+        (|it| disk(roots(it), "b22", 22).orphan(), "23 orphan 20 1:Retained 22 b22 21"),
+        (|it| roots(it).snapshot("x", "other", 21, &format!("{ROOT} Name=b")).orphan(), {
+            "23 22 21 orphan 20 1:Retained x"
+        }),
+        (|it| roots(it).set(|it| it.keys_written_at = Ok(Some(NOW - days(21)))), "23 22:OtherCluster 21 20 1:Retained"),
+        (|it| roots(it).orphan().set(|it| it.keys_written_at = Err(AwsError::transient("s3:ListBucket", "503"))), {
+            "23:KeysUnknown 22:KeysUnknown orphan 20:KeysUnknown 1:Retained 21:KeysUnknown"
+        }),
+        (
+            |it| roots(it.deleted()).with_flag_deleted().orphan().lock("orphan"),
+            "23 22 21:Keys orphan:Locked 20 1:Recent",
         ),
     ]);
 }
