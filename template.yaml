@@ -94,8 +94,9 @@ Parameters:
     AllowedValues: [governance, compliance, none]
     Description: >-
       Each day, a good snapshot of each cluster is locked for up to 7 days, so that nobody can delete it. After a loss, the last
-      good one is locked for 90 days, but not after kops delete cluster. One day without DLM's snapshots also locks one for 90
-      days, even on a healthy cluster. With governance, an administrator can end a lock. With compliance, nobody can.
+      good one is locked for 90 days, also three days after kops delete cluster, unless that is accepted. One day without DLM's
+      snapshots also locks one for 90 days, even on a healthy cluster. With governance, an administrator can end a lock. With
+      compliance, nobody can.
   DeleteRootSnapshots:
     Type: String
     Default: 'true'

@@ -145,14 +145,18 @@ impl<'a> Client<'a> {
 
     /// Sends an event to the function `restore`.
     pub async fn send<Response: DeserializeOwned>(&self, event: &Event) -> Result<Response, Failure> {
-        // Otherwise `--local` would restore an etcd that the stack knows to be emptied.
+        // Otherwise `--local` would restore an etcd that the stack knows to be emptied, or on nodes that can't boot.
         let chooses_backup = matches!(event.action, Action::Plan | Action::Check | Action::Drill | Action::Accept);
-        if self.options.local
-            && !self.options.has_file
-            && chooses_backup
-            && let Some(accepted) = self.accepted_in_stack(&event.cluster).await
-        {
-            restore::copy_accepted(&self.aws, self.settings().await?, &event.cluster, &accepted).await?;
+        if self.local_shell().is_local && chooses_backup {
+            let (aws, cluster, list) = (&self.aws, &event.cluster, self.list_in_stack(&event.cluster).await);
+            if !self.options.has_file
+                && let Some(accepted) = self.accepted_in(&list)
+            {
+                restore::copy_accepted(aws, self.settings().await?, cluster, &accepted).await?;
+            }
+            if let Ok(Some(keysets)) = list.record("keysets") {
+                restore::copy_keysets(aws, self.settings().await?, cluster, &keysets).await?;
+            }
         }
         self.call(Function::Restore, json!(event)).await
     }

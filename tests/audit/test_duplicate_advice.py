@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from harness.cases import cases
 from harness.images import sound_image
 from harness.invariants import run_commands
 from harness.restore_helpers import apply, plan, small_cluster
@@ -96,3 +97,23 @@ def test_a_volume_of_events_that_was_replaced_long_ago_is_not_called_blank(aws):
     aws.advance(days=20)
     aws.ec2.tags[old] = tags
     assert {*choices(audit(aws))} == {old, new}
+
+
+@pytest.mark.parametrize("state", cases(["filled"], ["parked", "blank"]))
+def test_new_volumes_that_etcd_may_have_filled_are_only_judged_by_a_snapshot(aws, state):
+    cluster = small_cluster(aws, control_plane_nodes=3, etcd_clusters=("main", "events"))
+    aws.advance(hours=1)
+    old, new = put_blank_in_place(aws, cluster)
+    for member, id in new.items() if state != "blank" else []:
+        aws.ec2.volumes[id].image = str(sound_image(member.partition("/")[0], "abc", member[-1]))
+    if state == "parked":
+        cluster.scale_groups(0)
+        aws.advance(minutes=5)
+    aws.ec2.tags.update(old)
+    advice = aws.command("audit").stdout.partition("volume_duplicated")[2].partition("More:")[0]
+    assert "etcd-backup backup" in advice and not re.search("Don't keep|delete-tags|terminate", advice)
+
+    run_commands(aws, advice, "etcd-backup backup")
+    text = aws.command("audit").stdout
+    assert {*choices(text)} == {*old} if state == "blank" else {*new.values()} <= {*choices(text)}
+    assert ("Don't keep" in text) == (state == "blank")

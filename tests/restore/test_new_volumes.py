@@ -1,24 +1,27 @@
 """New volumes get what they need and no more, also while EC2 behaves as its documentation warns."""
 
+import re
+
 import pytest
 
 from harness.cases import cases
 from harness.fleet import SECRET_IN_SPEC
-from harness.invariants import volumes_of
-from harness.restore_helpers import apply, ask, plan, small_cluster, work_on
+from harness.invariants import run_commands, volumes_of
+from harness.restore_helpers import age_tags, apply, ask, plan, small_cluster, work_on
 from harness.stack import STORE
 from harness.template import policies
 
 MARK = {"maid_status": "Resource does not meet policy: delete@2026/11/20"}
 
 
-def marked_cluster(aws):
+def marked_cluster(aws, has_spec=True):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",))
     tags = aws.ec2.tags[cluster.volumes["main/a"]]
     tags |= {"team": "platform", "state": "keep"}
     cluster.back_up()
     aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
-    cluster.write_spec(STORE, more={"cloudLabels": {"label": "new"}})
+    if has_spec:
+        cluster.write_spec(STORE, more={"cloudLabels": {"label": "new"}})
     tags |= MARK | {"label": "new", "state": "delete", "etcd-backup": "off"}
     cluster.back_up()
     return cluster
@@ -31,15 +34,33 @@ def tags_of(aws, answer):
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_a_recent_tag_is_left_out_and_named(aws, is_lost):
+def test_an_undeclared_tag_is_left_out_and_named(aws, is_lost):
     cluster = marked_cluster(aws)
     if is_lost:
         cluster.lose_volumes()
     done = aws.restore({"cluster": cluster.name}) if is_lost else apply(aws, plan(aws, cluster))
     [warning] = done["warnings"]
-    assert "maid_status, state" in warning and len(tags_of(aws, done)) == 2 - is_lost
+    assert "maid_status, state, team" in warning and len(tags_of(aws, done)) == 2 - is_lost
     for tags in tags_of(aws, done):
-        assert tags.keys() & {"team", "label", "etcd-backup", "state", *MARK} == {"team", "label", "etcd-backup"}
+        assert tags.keys() & {"team", "label", "etcd-backup", "state", *MARK} == {"label", "etcd-backup"}
+
+
+def test_a_mark_that_all_snapshots_have_is_left_out_and_the_last_steps_add_the_others(aws):
+    cluster = marked_cluster(aws)
+    age_tags(aws, cluster.volumes["main/a"])
+    cluster.lose_volumes()
+    done = aws.restore({"cluster": cluster.name})
+    [tags] = tags_of(aws, done)
+    assert not tags.keys() & {"team", *MARK} and "mark for deletion" in str(done["next_steps"])
+    run_commands(aws, re.sub(".*create-tags.*maid_status.*", "", done["text"]), "aws ec2 create-tags")
+    assert tags["team"] == "platform" and "maid_status" not in tags
+
+
+def test_without_a_spec_the_old_tags_are_kept_and_named(aws):
+    done = apply(aws, plan(aws, marked_cluster(aws, has_spec=False)))
+    dropped, kept = sorted(done["warnings"], key=lambda warning: "team" in warning)
+    assert "label, maid_status, state" in dropped and "team" in kept and "etcd-backup" not in kept
+    assert tags_of(aws, done)[0].keys() & {"team", "label", *MARK} == {"team"}
 
 
 @pytest.mark.parametrize(("action", "kind"), [("CreateVolume", "volume"), ("CreateSnapshot", "snapshot")])
@@ -67,6 +88,7 @@ def with_spec(aws, change):
 SAVED = {
     "separator at the end": lambda spec: spec + b"---\n",
     "separators and a comment": lambda spec: b"---\n# mine\n---\n" + spec + b"...\n---\n\n# end\n",
+    "empty lists and maps": lambda spec: spec + b"  cloudLabels:\n  subnets:\n  encryptionConfig:\n",
     "Windows": lambda spec: b"\xef\xbb\xbf" + spec.replace(b"\n", b"\r\n"),
     "an instance group follows": lambda spec: spec + b"---\nkind: InstanceGroup\nspec: {role: Node}\n",
 }
@@ -79,6 +101,9 @@ def test_a_spec_as_people_save_it_counts(aws, way):
     assert (volume.volume_type, volume.size, done["warnings"]) == ("io1", 4, [])
 
 
+ALIASES = b"a: &a [" + b"1," * 40 + b"1]\nb: &b [" + b"*a," * 40 + b"1]\nc: [" + b"*b," * 15 + b"1]\n"
+
+
 @pytest.mark.parametrize(
     ("right", "wrong", "reason"),
     cases(
@@ -87,6 +112,7 @@ def test_a_spec_as_people_save_it_counts(aws, way):
             (b"etcdClusters", b"clusters", "etcdClusters"),
             (b"name: main", b"name: own", "main"),
             (b"k", b"\xff", "UTF-8"),
+            (b"metadata:", ALIASES + b"metadata:", "too many YAML aliases"),
         ],
     ),
 )

@@ -1,8 +1,10 @@
 """A restore whose plan nobody has read never takes older or foreign data."""
 
 import json
+from datetime import timedelta
 
 import pytest
+from moto.s3.models import s3_backends
 
 from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
@@ -183,3 +185,34 @@ def test_snapshots_of_blank_volumes_that_were_deleted_again_hold_nothing_up(aws)
     cluster.back_up()
     cluster.lose_volumes()
     assert aws.restore({"cluster": NAME})["stage"] == "done"
+
+
+@pytest.mark.parametrize("ahead", cases(["snapshot"], ["kops", "node"]))
+def test_backups_from_the_future_only_hold_if_this_clock_is_behind(aws, ahead):
+    cluster = small_cluster(aws)
+    aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
+    [named], later = aws.ec2.snapshots, aws.now + timedelta(hours=1)
+    if ahead == "snapshot":
+        aws.ec2.snapshots[cluster.back_up()["main/a"]].start_time = later
+    else:
+        file = cluster.file_in(STORE, f"backups/etcd/main/{later:%FT%TZ}-000043/_etcd_backup.meta")
+        aws.boto("s3").put_object(**file, Body="{}")
+        if ahead == "kops":
+            s3_backends[aws.account]["aws"].buckets[file["Bucket"]].keys[file["Key"]].last_modified = later
+    cluster.lose_volumes()
+    assert "clock" not in plan(aws, cluster, backup=named).get("held_because", "")
+    if ahead == "node":
+        assert aws.restore({"cluster": NAME})["stage"] == "done"
+    else:
+        assert "clock" in held(aws)["held_because"]
+
+
+def test_an_etcd_that_may_have_been_emptied_while_older_backups_cannot_be_read(aws):
+    cluster = small_cluster(aws)
+    denial = aws.fail("ebs", "ListSnapshotBlocks", count=99, code="AccessDeniedException", status=403)
+    denial.parameters = {"SnapshotId": next(iter(aws.ec2.snapshots))}
+    aws.advance(hours=1)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    cluster.back_up()
+    cluster.lose_volumes()
+    assert "emptied" in held(aws)["held_because"]

@@ -149,7 +149,7 @@ impl Sender<'_> {
         let own_topic_since = memory.of(&None).own_topic_since.unwrap_or(context.now);
         of_account.own_topic_since = context.settings.has_own_topic.then_some(own_topic_since);
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
-        for alert in text::last_alerts(audit, &ended, self.invocation) {
+        for alert in text::last_alerts(self.context, audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;
         }
         let failures = BTreeMap::from_iter(memory.save(self.records(), all).await);

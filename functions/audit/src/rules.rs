@@ -138,6 +138,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
             surplus::snapshots_pile_up(context, cluster),
             locks::lock_failed(context, cluster),
             state_store::nodes_cannot_boot(context, cluster),
+            state_store::keysets_missing(context, cluster),
             state_store::state_store_unreadable(context, cluster),
             state_store::backup_stores_unsafe(context, cluster),
             state_store::backups_stopped(context, cluster),

@@ -13,6 +13,7 @@ use crate::cause::FindingKey;
 use crate::changes::{End, Incident};
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
+use crate::locks;
 use crate::memory::Subject;
 use crate::response::{Audit, Paragraph};
 use crate::summary::{COLUMNS, ClusterSummary};
@@ -51,7 +52,12 @@ pub fn alert(audit: &Audit, told: &[Finding], invocation: &Invocation) -> Alert 
 }
 
 /// The last messages of incidents. RESOLVED never shares one, because people close their incident on that word.
-pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &Invocation) -> Vec<Alert> {
+pub fn last_alerts(
+    context: &Context,
+    audit: &Audit,
+    ended: &[(Subject, Incident)],
+    invocation: &Invocation,
+) -> Vec<Alert> {
     let ends = [
         (
             End::Deleted,
@@ -73,8 +79,9 @@ pub fn last_alerts(audit: &Audit, ended: &[(Subject, Incident)], invocation: &In
         let texts = own.iter().map(|(name, incident)| {
             let kinds = list(incident.findings.keys().map(<&str>::from));
             let kinds = if kinds.is_empty() { LOST } else { &kinds };
+            let lock = context.deleted.get(name).and_then(locks::long_lock).unwrap_or_default().replace('\n', " ");
             let text =
-                advice!("This is the last message about {kinds} of {name}. {why} To see which backups are left:");
+                advice!("This is the last message about {kinds} of {name}. {why}{lock} To see which backups are left:");
             text.command(invocation.shell.etcd_backup("list", name)).to_string().into()
         });
         Some(message(&subject, limited(texts, FINDINGS_MAX, "cluster").collect(), 0, audit, invocation))

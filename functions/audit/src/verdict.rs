@@ -138,7 +138,7 @@ fn awaits_first_snapshots(context: &Context, cluster: &AuditedCluster, problem: 
 /// etcd has started on blank volumes since the check's backup, or etcd-manager has created a new one.
 ///
 /// The daily check would only notice the next morning. Test: `test_etcd_that_is_emptied_after_the_daily_check`.
-fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
+pub fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
     let main = &MAIN.into();
     // `volume_missing` reports lost volumes. They make no new backups, so the check's result still holds.
     if cluster.health.needs_restore(main) {

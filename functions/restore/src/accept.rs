@@ -1,6 +1,6 @@
-//! The action `accept`: a person says that a cluster was rebuilt or deleted on purpose.
+//! The action `accept`: a person says that a cluster was rebuilt or deleted, or has lost a keyset, on purpose.
 //!
-//! It only writes the record of the accepted cluster. It deletes no backup, and ends no lock.
+//! It only writes the record of the accepted cluster, or that of the keysets. It deletes no backup, and ends no lock.
 
 use etcd_backup_aws::locks;
 use etcd_backup_aws::sns::Alert;
@@ -12,7 +12,7 @@ use etcd_backup_core::cluster::tags::RESTORE_MEMBER;
 use etcd_backup_core::error::{Error, ErrorKind};
 use etcd_backup_core::format::{reported, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{AcceptOutcome, Acceptance, Action, Event, Problem};
+use etcd_backup_core::restore::{AcceptOutcome, Acceptance, Action, Event, Keysets, MissingKeysets, Problem};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_records::Outbox;
@@ -20,18 +20,23 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::context::Context;
-use crate::plan;
+use crate::{keysets, plan};
 
 /// What a person can accept.
 struct Change {
-    /// The record that accepts it.
-    accepted: Accepted,
+    what: What,
     /// Identifies what was shown. A newer backup of the same Kubernetes cluster has the same fingerprint.
     fingerprint: String,
     /// What it is, after "has accepted".
     title: String,
     /// What the person must see before they agree.
     summary: String,
+}
+
+enum What {
+    /// With the record that accepts it.
+    Cluster(Box<Accepted>),
+    Keysets(MissingKeysets),
 }
 
 /// Shows or accepts the change of a cluster.
@@ -64,18 +69,29 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
         return Ok(Acceptance { next_event: Some(agree), ..response(AcceptOutcome::Planned, change.summary, text) });
     }
 
-    context.with_retry(|| context.records.set_accepted(cluster, &change.accepted)).await?;
-    // A restore, or another person, may have made a later choice, which stays.
-    let (_, stored) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;
-    if stored.is_none_or(|stored| stored.since != change.accepted.since) {
-        return Err(outdated());
+    match &change.what {
+        What::Cluster(accepted) => {
+            context.with_retry(|| context.records.set_accepted(cluster, accepted)).await?;
+            // A restore, or another person, may have made a later choice, which stays.
+            let (_, stored) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;
+            if stored.is_none_or(|stored| stored.since != accepted.since) {
+                return Err(outdated());
+            }
+        }
+        What::Keysets(MissingKeysets(missing)) => {
+            let forget = |stored: Keysets| Keysets {
+                folders: stored.folders.into_iter().filter(|folder| !missing.contains(folder)).collect(),
+                noted_at: Timestamp::now(),
+            };
+            context.with_retry(|| context.records.change_keysets(cluster, forget)).await?;
+        }
     }
     tracing::info!(reported_caller = context.caller_arn, fingerprint = change.fingerprint, "change accepted");
     let mut text = format!("Accepted {}.", change.title);
     if let Err(problem) = announce(context, cluster, &change).await {
         text += &format!("\nThe alert topic wasn't told of it yet: {}", problem.text(event, shell));
     }
-    if change.accepted.data.is_some() {
+    if matches!(&change.what, What::Cluster(accepted) if accepted.data.is_some()) {
         text += &match plan::check(context, &Event::new(Action::Check, cluster)).await {
             Ok((check, _)) => format!("\n{}", context.report(Action::Check).of_check(&check).text),
             Err(problem) => format!("\nIts check has failed: {}", problem.text(event, shell)),
@@ -127,7 +143,24 @@ async fn find_change(context: Context<'_>, cluster: &ClusterName) -> Result<Opti
             Ok(deletion_of(cluster, last, checked_at, accepted.as_ref()))
         }
         state if !catalog.has_volumes => Err(not_running(state, cluster, context.shell)),
-        _ => other_data(context, &mut catalog).await,
+        _ => {
+            let expected = keysets::expected(context.records.keysets(cluster).await?, &restores, &catalog);
+            let missing = expected.missing(&catalog.state_store.keys);
+            Ok(other_data(context, &mut catalog).await?.or(missing.map(|missing| loss_of(cluster, missing))))
+        }
+    }
+}
+
+fn loss_of(cluster: &ClusterName, missing: MissingKeysets) -> Change {
+    let names = missing.names();
+    Change {
+        fingerprint: format!("without {}", missing.0.join(",")),
+        title: format!("that {cluster} no longer has the keysets {names}"),
+        summary: format!(
+            "These keysets of {cluster} are gone from pki/private in the state store: {names}.\n\nAccepting means that \
+             the audit and restores no longer miss them. If control-plane nodes still need one, new ones can't boot."
+        ),
+        what: What::Keysets(missing),
     }
 }
 
@@ -147,7 +180,7 @@ fn deletion_of(
         None => "No backup of it was found.".to_owned(),
     };
     Some(Change {
-        accepted: Accepted::deletion(Timestamp::now()),
+        what: What::Cluster(Accepted::deletion(Timestamp::now()).into()),
         fingerprint: format!("deleted after {}", last.map(|backup| backup.at).or(checked_at).unwrap_or_default()),
         title: format!("the deletion of {cluster}"),
         summary: format!(
@@ -203,7 +236,7 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     };
     let title = format!("the new data of {cluster} ({})", data.contents(newest.at));
     let fingerprint = data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().join(","));
-    Ok(Some(Change { accepted: accepted.replacing(before), fingerprint, title, summary }))
+    Ok(Some(Change { what: What::Cluster(accepted.replacing(before).into()), fingerprint, title, summary }))
 }
 
 /// When the cluster got new volumes or a new etcd, if that was after the accepted cluster was last seen.

@@ -17,13 +17,13 @@ use etcd_backup_core::lock::Locks;
 use etcd_backup_core::restore::{Action, BackupList, ClusterList, Event, ListedBackup, Problem, TakenSnapshot};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::ClusterState;
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
 use itertools::Itertools;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::context::Context;
-use crate::{schedule, tags};
+use crate::{keysets, schedule, tags};
 
 /// How many of the newest lines the text of `list` always has.
 const NEWEST_LINES: usize = 10;
@@ -55,8 +55,12 @@ pub async fn list_clusters(context: Context<'_>) -> Result<ClusterList, AwsError
 /// Lists the backups of a cluster, without reading any.
 pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<ListedBackup>, Problem> {
     let cluster = &event.cluster;
-    let (catalog, ledger) =
-        tokio::join!(Catalog::new(context.aws, context.settings, cluster), context.records.ledger(cluster));
+    let records = context.records;
+    let (catalog, ledger, of_keysets) = tokio::join!(
+        Catalog::new(context.aws, context.settings, cluster),
+        records.ledger(cluster),
+        try_join(records.keysets(cluster), records.restores(cluster))
+    );
     let catalog = catalog?;
     let (locks, locks_note) = match etcd_backup_aws::locks::all(context.aws).await {
         Ok(locks) => (locks, String::new()),
@@ -96,12 +100,14 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         None => backups.accepted.as_ref().map(Ok),
     };
     let promised = ledger.as_ref().map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id).collect_vec());
+    let keysets = of_keysets.map(|(stored, restores)| keysets::expected(stored, &restores, &catalog));
     Ok(BackupList {
         action: Action::List,
         cluster: cluster.clone(),
         backups: newest.map(|backup| listed(backup, backups, &locks)).collect(),
         accepted: accepted.map(|accepted| json!(accepted).to_string()),
         promised: Some(json!(promised.map_err(ToString::to_string)).to_string()),
+        keysets: Some(json!(keysets.map_err(|error| error.to_string())).to_string()),
         text,
     })
 }
@@ -280,7 +286,15 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
         .then("To see what a restore would do:")
         .command(context.shell.plan(cluster))
         .into();
-    Ok(BackupList { action: Action::Backup, cluster: cluster.clone(), backups, accepted: None, promised: None, text })
+    Ok(BackupList {
+        action: Action::Backup,
+        cluster: cluster.clone(),
+        backups,
+        accepted: None,
+        promised: None,
+        keysets: None,
+        text,
+    })
 }
 
 /// The volumes that have data of a member, each with the tags for its snapshot.

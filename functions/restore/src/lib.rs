@@ -16,6 +16,7 @@ mod drift;
 #[cfg(test)]
 mod example;
 mod inventory;
+mod keysets;
 mod locks;
 mod obstacles;
 mod others;
@@ -33,8 +34,8 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::error::Error;
 use etcd_backup_core::ids::{ClusterName, RestoreId};
 use etcd_backup_core::restore::{
-    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, Hold, ListedBackup, Outdated, Problem, Record,
-    Restore, Status, TakenSnapshot, Warning,
+    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, Hold, Keysets, ListedBackup, Outdated, Problem,
+    Record, Restore, Status, TakenSnapshot, Warning,
 };
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
@@ -187,6 +188,20 @@ pub async fn copy_accepted(
     of_stack: &Accepted,
 ) -> Result<(), Error> {
     Ok(Records::new(aws, settings).set_accepted(cluster, of_stack).await?)
+}
+
+/// Replaces the keysets in the records of the command by those of a stack.
+///
+/// # Errors
+///
+/// If the record can't be read or saved.
+pub async fn copy_keysets(
+    aws: &Aws,
+    settings: &Settings,
+    cluster: &ClusterName,
+    of_stack: &Keysets,
+) -> Result<(), Error> {
+    Ok(Records::new(aws, settings).change_keysets(cluster, |_| of_stack.clone()).await?)
 }
 
 async fn check(context: Context<'_>, event: &Event) -> Result<CheckStatus, Problem> {

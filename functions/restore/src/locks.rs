@@ -14,11 +14,16 @@ use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::restore::{LongLock, Problem};
 use etcd_backup_core::runs::{DUE_AFTER, STARTED_WITHIN};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use self::decide::{LockStep, Lockable};
 pub use self::known::KnownLocks;
 use crate::context::Context;
+
+/// A person has this long to accept a deletion, so that a cluster that is meant to go gets no lock of 90 days.
+pub const DELETION_LOCKED_AFTER: SignedDuration = SignedDuration::from_hours(3 * 24);
+/// Without this limit, an update of the stack would lock clusters that are long gone.
+pub const DELETION_LOCKED_UNTIL: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// What an attempt to lock a snapshot has led to.
 pub enum Locked {
@@ -26,15 +31,16 @@ pub enum Locked {
     Done,
     /// The last good snapshot before a loss has this lock.
     Long(LongLock),
-    /// DLM's run has left no snapshot so far, and is only due at this time.
+    /// DLM's run has left no snapshot so far, or a deletion may still be accepted, until this time.
     TooEarly(Timestamp),
 }
 
-/// Locks the snapshot that is due, if any.
+/// Locks the snapshot that is due, if any. `gone_since` is when the schedule last saw a cluster that EC2 no longer has.
 pub async fn lock(
     context: Context<'_>,
     cluster: &ClusterName,
     last_long_lock: Option<&LongLock>,
+    gone_since: Option<Timestamp>,
     known: &mut KnownLocks,
 ) -> Result<Locked, Problem> {
     let Some(mode) = context.settings.snapshot_lock else {
@@ -53,6 +59,17 @@ pub async fn lock(
     if catalog.snapshots.is_empty() || Cluster::find(cluster, &catalog.volumes, &catalog.snapshots).is_off() {
         return Ok(Locked::Done);
     }
+    let now = Timestamp::now();
+    if let Some(seen_at) = gone_since {
+        // The schedule may have been disabled while the cluster still ran.
+        let last = catalog.backups.all.iter().find(|backup| !backup.is_from_future(now));
+        let deleted_at = last.map_or(seen_at, |last| last.at.max(seen_at));
+        if now < deleted_at + DELETION_LOCKED_AFTER {
+            return Ok(Locked::TooEarly(deleted_at + DELETION_LOCKED_AFTER));
+        } else if now > deleted_at + DELETION_LOCKED_UNTIL {
+            return Ok(Locked::Done);
+        }
+    }
     // DLM never deletes a snapshot that is locked when its retention ends. So a schedule with a shorter retention than
     // the daily one doesn't count. Test: `test_a_snapshot_that_dlm_deletes_sooner_is_not_locked`.
     let stays = |one: &&Snapshot| one.schedule().is_some_and(|name| policy.keeps_as_long(name, SCHEDULE_NAME));
@@ -63,12 +80,12 @@ pub async fn lock(
     let daily = of_schedule.iter().map(|one| BackupId::Snapshot(one.id.clone())).collect();
     let timetable = timetable.map(|timetable| timetable.with_snapshots(of_schedule.iter().map(|one| one.started)));
 
-    let now = Timestamp::now();
     let latest_run = schedule.latest_run(now - STARTED_WITHIN);
     let has_left_snapshot =
         of_schedule.iter().any(|one| one.started >= latest_run && one.may_be_of_main() && one.state == Completed);
     let is_under_way = !has_left_snapshot && latest_run > schedule.due_run(now);
-    let without_loss = if is_under_way { Locked::TooEarly(latest_run + DUE_AFTER) } else { Locked::Done };
+    let without_loss =
+        if is_under_way && gone_since.is_none() { Locked::TooEarly(latest_run + DUE_AFTER) } else { Locked::Done };
     // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
     let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
     loop {
@@ -76,7 +93,7 @@ pub async fn lock(
             backups: &catalog.backups.without_history(),
             daily: &daily,
             retention: policy.retention(SCHEDULE_NAME),
-            snapshot_due_since: due_run,
+            snapshot_due_since: gone_since.map(|_| now).or(due_run),
             locks: known.all(aws).await?,
             last_long_lock,
             mode,

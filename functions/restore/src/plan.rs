@@ -34,7 +34,7 @@ pub use self::situation::{DataSource, Situation};
 use crate::context::{Context, unless_asleep};
 use crate::drift::drift;
 use crate::inventory::Inventory;
-use crate::obstacles;
+use crate::{keysets, obstacles};
 
 /// New control-plane nodes can't boot without the state store, so it costs no time to wait for it a little.
 const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
@@ -148,9 +148,12 @@ async fn attempt(
     // This is decided now, because reading a backup may take longer than the whole wait.
     let awaits_download = Timestamp::now() < began_at + STATE_STORE_AWAITED;
     // No restore can begin beside an unfinished one whose record can't be read.
-    let (restores, catalog) =
-        tokio::join!(context.records.restores(&event.cluster), Catalog::new(aws, settings, &event.cluster));
-    let (restores, mut catalog) = (restores?, catalog?);
+    let (restores, stored_keysets, catalog) = tokio::join!(
+        context.records.restores(&event.cluster),
+        context.records.keysets(&event.cluster),
+        Catalog::new(aws, settings, &event.cluster)
+    );
+    let (restores, mut catalog, stored_keysets) = (restores?, catalog?, stored_keysets?);
     if let Some(error) = catalog.records_failure.take() {
         return Err(error.into());
     }
@@ -170,6 +173,8 @@ async fn attempt(
     }
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
+    let keysets = keysets::expected(stored_keysets, &restores, &catalog);
+    keysets::note(context, &event.cluster, &keysets, &catalog.state_store.keys).await;
     let read = match purpose {
         Purpose::Restore | Purpose::Drill | Purpose::Check => read_source(context, &mut catalog, event).await,
         Purpose::Watch { trusted_since } => watched_source(context, &mut catalog, event, trusted_since).await,
@@ -192,6 +197,7 @@ async fn attempt(
     {
         warnings.insert(0, Warning::Discarded(Box::new(last.plan.event.clone())));
     }
+    warnings.splice(..0, keysets.missing(&catalog.state_store.keys).map(Warning::KeysetsMissing));
     let is_drill = purpose == Purpose::Drill;
     // An idle restore isn't replaced. It ends before this plan is applied.
     let replaced = restores.unfinished().filter(|_| !is_drill && !restores.is_idle(Timestamp::now()));

@@ -66,9 +66,11 @@ impl Report<'_> {
     /// The response about a check.
     pub fn of_check(self, check: &Check) -> CheckStatus {
         let cluster = &check.event.cluster;
-        let problem = check.failure_text(self.shell);
+        let of_keysets = check.missing_keysets().map(|warning| warning.text(&check.event, self.shell));
+        let restorable = check.is_restorable().map(|is_restorable| is_restorable && of_keysets.is_none());
+        let problem = check.failure_text(self.shell).or(of_keysets);
         let problem_type = check.outcome.as_ref().err().map(Problem::kind);
-        let text = match (&problem, check.is_restorable()) {
+        let text = match (&problem, restorable) {
             (None, _) => format!("{cluster} can be restored."),
             (Some(problem), _) if problem_type == Some(ErrorKind::BackupDoubtful) => {
                 format!("{cluster} may have lost its data.\n{problem}")
@@ -80,7 +82,7 @@ impl Report<'_> {
             action: self.action,
             cluster: cluster.clone(),
             checked_at: check.began_at,
-            restorable: check.is_restorable(),
+            restorable,
             problem,
             problem_type,
             text,

@@ -6,6 +6,7 @@
 //! Between two runs, a review makes the hourly read, and repeats the check if it may no longer be true. Invocations
 //! overlap if there is much to do, and the record of the daily run gives each visit to one of them.
 
+mod deleted;
 mod due;
 mod found;
 mod visit;
@@ -57,10 +58,15 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         found,
     });
     visit_all(visits.collect(), drill.is_some(), now).await;
-    for (cluster, remembered) in all.iter().filter(|(cluster, _)| !existing.contains_key(cluster)) {
-        if are_expired(remembered, now) && has_time(context) {
+    let locks = &mut KnownLocks::default();
+    let gone = all.iter().filter(|(cluster, _)| !existing.contains_key(cluster));
+    for (cluster, remembered) in gone.take_while(|_| has_time(context)) {
+        if are_expired(remembered, now) {
             context.records.delete(cluster).await?;
             tracing::info!(%cluster, "records of a deleted cluster expired");
+        } else {
+            let lock = deleted::lock_if_due(context, cluster, remembered, locks);
+            lock.map(log_failure).instrument(log::about(Some(cluster), None)).await;
         }
     }
     Ok(())

@@ -74,6 +74,11 @@ pub fn is_optional(key: &str, settings: &Settings) -> bool {
     !tags::is_needed_by_kops(key) && !settings.is_service_tag(key) && !key.starts_with(tags::OURS)
 }
 
+/// Whether a new volume gets the tag with this key even if it is no cloud label.
+pub fn is_always_inherited(key: &str, settings: &Settings) -> bool {
+    !is_optional(key, settings) || key == tags::OFF
+}
+
 /// Removes optional tags until no more than `max` tags are left.
 fn trim(tags: &mut Tags, max: usize, settings: &Settings) {
     let excess = tags.len().saturating_sub(max);

@@ -222,6 +222,7 @@ async fn read_backup_store(
         location,
         files,
         created_at,
+        last_written_at: listed.values().filter_map(|file| file.written_at).max(),
         is_spec_invalid,
         backup_interval,
         expirations,

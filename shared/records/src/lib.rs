@@ -1,9 +1,9 @@
 //! Where records and verifications are kept: in the stack's DynamoDB table, or in a file if there is no stack.
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, its accepted
-//! Kubernetes cluster, and the backups that somebody has read. The last one has an attribute for each backup, so that
-//! invocations can write to it at the same time. The audit has one more item for each cluster. The keys of the items
-//! that are about the whole account begin with a slash.
+//! Kubernetes cluster, its keysets, and the backups that somebody has read. The last one has an attribute for each backup,
+//! so that invocations can write to it at the same time. The audit has one more item for each cluster. The keys of the
+//! items that are about the whole account begin with a slash.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore or
 //! the accepted cluster.
@@ -23,7 +23,7 @@ use etcd_backup_core::backup::{Accepted, Verification};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
 use etcd_backup_core::ledger::Ledger;
-use etcd_backup_core::restore::{Check, DailyRun, Plan, Record, Restore, Stage};
+use etcd_backup_core::restore::{Check, DailyRun, Keysets, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -49,6 +49,7 @@ const DAILY_RUN: &str = "/daily";
 const DRILLS: &str = "/drill";
 const ANNOUNCED: &str = "/announced";
 const ACCEPTED: &str = "/accepted";
+const KEYSETS: &str = "/keysets";
 const BACKUPS: &str = "/backups";
 const OUTBOX: &str = "/outbox";
 /// The key of converge's record, and the beginning of that of its outbox. template.yaml lets it use no other keys.
@@ -80,6 +81,7 @@ pub struct Remembered {
     pub drills: Record<Restore>,
     /// With the choice of the last finished restore: see [`Record::accepted`].
     pub accepted: Option<Accepted>,
+    pub stored_keysets: Keysets,
     /// The messages about its restores that SNS hasn't taken yet.
     pub unsent: Vec<Unsent>,
     /// The backups that somebody has read.
@@ -96,6 +98,11 @@ impl Remembered {
     pub fn unknown_restore_at(&self, etcd: &Cluster) -> Option<Timestamp> {
         let seen_at = self.accepted.as_ref().filter(|accepted| !accepted.is_unreadable)?.data_seen_at;
         etcd.restored_at().filter(|at| *at > seen_at)
+    }
+
+    /// The keysets that the state store should have.
+    pub fn keysets(&self, etcd: &Cluster) -> Keysets {
+        self.stored_keysets.clone().still_expected(&self.restores, self.accepted.as_ref(), etcd)
     }
 
     /// Leaves out the check and the drills of a deleted cluster, because they say nothing about a new one.
@@ -154,6 +161,21 @@ impl<'a> Records<'a> {
     /// The latest daily run of a cluster.
     pub async fn daily_run(self, cluster: &ClusterName) -> Result<Record<DailyRun>, RecordsError> {
         self.read(&format!("{cluster}{DAILY_RUN}")).await
+    }
+
+    /// The keysets of a cluster, before [`Keysets::still_expected`].
+    pub async fn keysets(self, cluster: &ClusterName) -> Result<Keysets, RecordsError> {
+        Ok(self.read(&format!("{cluster}{KEYSETS}")).await?.entries.pop().unwrap_or_default())
+    }
+
+    pub async fn change_keysets(
+        self,
+        cluster: &ClusterName,
+        change: impl Fn(Keysets) -> Keysets,
+    ) -> Result<(), RecordsError> {
+        let change =
+            |record: &mut Record<Keysets>| record.entries = vec![change(record.entries.pop().unwrap_or_default())];
+        self.update(&format!("{cluster}{KEYSETS}"), change).await
     }
 
     /// The latest drills of a cluster.
@@ -331,6 +353,7 @@ impl<'a> Records<'a> {
             DAILY_RUN => remembered.daily_run = readable(key, item),
             DRILLS => remembered.drills = latest_drills(readable(key, item)),
             ACCEPTED => remembered.accepted = Some(accepted(key, item)),
+            KEYSETS => remembered.stored_keysets = readable(key, item).entries.pop().unwrap_or_default(),
             OUTBOX => remembered.unsent = readable(key, item).entries,
             BACKUPS => remembered.verifications = verifications(item),
             _ => {}
@@ -340,7 +363,7 @@ impl<'a> Records<'a> {
     /// Deletes all records of a cluster from the table.
     pub async fn delete(self, cluster: &ClusterName) -> Result<(), RecordsError> {
         if let Some(RecordsPlace::Table(table)) = self.place {
-            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, OUTBOX, ACCEPTED, "", DAILY_RUN] {
+            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, OUTBOX, KEYSETS, ACCEPTED, "", DAILY_RUN] {
                 dynamodb::delete(self.aws, table, &format!("{cluster}{end}")).await?;
             }
         }

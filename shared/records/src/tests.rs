@@ -36,6 +36,7 @@ fn stored_records_can_still_be_read() {
     assert_readable::<Check>(include_str!("../tests/fixtures/check.json"));
     assert_readable::<Accepted>(include_str!("../tests/fixtures/accepted.json"));
     assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily.json"));
+    assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets.json"));
 }
 
 #[test]
@@ -48,7 +49,7 @@ fn a_refusal_from_before_the_field_for_protokube_can_still_be_read() {
 /// No set of examples has every variant, so `names.txt` lists all names that a record can have.
 #[test]
 fn no_stored_field_or_variant_is_renamed() {
-    let names = names::of::<(Restore, Check, DailyRun, Verification, Accepted)>();
+    let names = names::of::<(Restore, Check, DailyRun, Verification, Accepted, Keysets)>();
     let stored = Vec::from_iter(include_str!("../tests/fixtures/names.txt").lines());
     let gone = Vec::from_iter(stored.iter().filter(|line| !names.iter().any(|name| name == *line)));
     let new = Vec::from_iter(names.iter().filter(|name| !stored.contains(&name.as_str())));

@@ -1,12 +1,12 @@
 //! The rule about members that have several volumes.
 //!
-//! That a node has attached it is no such evidence, because a node takes any of them. Nor is the latest change, because
-//! a single member also runs on an old copy. So the advice only rules volumes out.
+//! That a node has attached a volume doesn't make it the right one, because a node takes any of them. Nor does the latest
+//! change, because a single member also runs on an old copy. So the advice only rules volumes out.
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::Verification;
 use etcd_backup_core::cluster::tags::{REPLACED_BY, is_findable};
-use etcd_backup_core::cluster::{Volume, VolumeState};
+use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState};
 use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::shell::ShellCommand;
@@ -23,6 +23,10 @@ use crate::finding::{Finding, Kind};
 const CREATED_TOGETHER: SignedDuration = SignedDuration::from_mins(5);
 /// After this time, a volume of another etcd cluster may be filled, although nothing shows that.
 const NEW_FOR: SignedDuration = SignedDuration::from_hours(24);
+/// The other members fill a blank volume within this time after its attachment (an estimate).
+const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
+/// A snapshot without data only shows for this long that its volume is blank.
+const BLANK_FOR: SignedDuration = SignedDuration::from_hours(1);
 
 /// What speaks against a volume, the mildest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -43,10 +47,23 @@ struct Choice<'a> {
     flaw: Option<Flaw>,
     /// The time of the data in its newest snapshot that is known to be good.
     data_at: Option<Timestamp>,
+    /// Whether etcd may have filled it, and no snapshot shows yet what it has.
+    awaits_snapshot: bool,
 }
 
 pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let duplicated = cluster.etcd.volumes.iter().filter(|(_, volumes)| volumes.len() > 1);
+    let is_open = |(key, volumes): (&MemberKey, &Vec<&Volume>)| {
+        volumes.iter().any(|volume| Choice::new(cluster, key, volume, context.now).awaits_snapshot)
+    };
+    // The volumes of a node go together, so no member gets other advice meanwhile.
+    let take_backup = duplicated.clone().any(is_open).then(|| {
+        advice!(
+            "etcd may run on the new volumes, so change no tags and replace no node yet. To see their data, take a \
+             backup, and audit again:"
+        )
+        .command(context.shell.etcd_backup("backup", &cluster.name))
+    });
     let findings = duplicated.map(|(key, volumes)| {
         let choices = volumes.iter().map(|volume| Choice::new(cluster, key, volume, context.now)).collect_vec();
         // No control-plane node has or finds a stray volume.
@@ -63,7 +80,9 @@ pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
             described.join(", "),
             if has_stray { " as soon as somebody adds a missing tag" } else { "" }
         );
-        let next_step = open_question(cluster).unwrap_or_else(|| next_step(context, cluster, key, &choices));
+        let next_step = open_question(cluster)
+            .or(take_backup.clone())
+            .unwrap_or_else(|| next_step(context, cluster, key, &choices));
         let finding = Finding::critical(Kind::VolumeDuplicated, message, next_step);
         finding.of_member(key).with_cause(Cause::Duplicate).obstacle_if(!has_stray)
     });
@@ -89,7 +108,11 @@ impl<'a> Choice<'a> {
             (is_blank(cluster, key, volume, now), Flaw::Blank),
         ];
         let data_at = read.map(|(at, metadata)| metadata.state_at(at));
-        Self { volume, flaw: flaws.into_iter().find_map(|(has, flaw)| has.then_some(flaw)), data_at }
+        let flaw = flaws.into_iter().find_map(|(has, flaw)| has.then_some(flaw));
+        let is_shown =
+            if key.is_main() { read.is_some() } else { late_snapshots(cluster, key, volume).next().is_some() };
+        let awaits_snapshot = flaw.is_none() && !is_shown && may_be_filled(cluster, key, volume);
+        Self { volume, flaw, data_at, awaits_snapshot }
     }
 
     fn evidence(&self) -> String {
@@ -103,19 +126,51 @@ impl<'a> Choice<'a> {
     }
 }
 
+/// Whether a volume was created blank beside an older one, and the other members may have filled it since.
+///
+/// If none of the member's volumes is attached, nothing shows which one its node had.
+fn may_be_filled(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume) -> bool {
+    let own = &cluster.etcd.volumes[key];
+    cluster.health.members(&key.etcd_cluster).len() > 1
+        && !volume.is_from_snapshot
+        && own.iter().any(|other| other.created < volume.created)
+        && (volume.attachment.is_some() || own.iter().all(|one| one.attachment.is_none()))
+}
+
+/// The snapshots of a volume from after the time in which etcd would have filled it, newest first.
+fn late_snapshots<'a>(
+    cluster: &'a AuditedCluster,
+    key: &MemberKey,
+    volume: &'a Volume,
+) -> impl Iterator<Item = &'a Snapshot> {
+    let since = volume.attachment.as_ref().map_or(volume.created, |attachment| attachment.since) + FILLED_WITHIN;
+    cluster.snapshots_of(key).iter().copied().filter(move |one| one.volume_id == volume.id && one.started >= since)
+}
+
 /// Whether kops has created a volume blank while the cluster had data, and nothing shows that etcd has filled it.
 ///
 /// Only the backups of `main` are read. So another volume counts like the one that kops has created with it for `main`.
 fn is_blank(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume, now: Timestamp) -> bool {
-    let is_unfilled = |one: &Volume| cluster.health.all_members().any(|member| member.blank_volumes.contains(&one.id));
+    let main = MemberKey::new(MAIN, &key.member);
+    let is_shown_blank = |one: &Volume| {
+        let newest = late_snapshots(cluster, &main, one).next().filter(|newest| now < newest.started + BLANK_FOR);
+        matches!(newest.and_then(|newest| cluster.verification_of(newest)), Some(Verification::Damaged(_)))
+    };
+    let needs_proof = may_be_filled(cluster, key, volume);
+    let is_unfilled = |one: &Volume| {
+        cluster.health.all_members().any(|member| member.blank_volumes.contains(&one.id))
+            && (!needs_proof || is_shown_blank(one))
+    };
     if key.is_main() || volume.is_from_snapshot {
         return is_unfilled(volume);
     }
-    let of_main = cluster.etcd.volumes.get(&MemberKey::new(MAIN, &key.member)).into_iter().flatten();
+    let of_main = cluster.etcd.volumes.get(&main).into_iter().flatten();
     let gap = |one: &Volume| one.created.duration_since(volume.created).abs();
     let twins = of_main.filter(|one| !one.is_from_snapshot && gap(one) < CREATED_TOGETHER);
     let is_new = || {
-        now < volume.created + NEW_FOR && cluster.etcd.volumes[key].iter().any(|other| other.created < volume.created)
+        !needs_proof
+            && now < volume.created + NEW_FOR
+            && cluster.etcd.volumes[key].iter().any(|other| other.created < volume.created)
     };
     twins.min_by_key(|one| gap(one)).map_or_else(is_new, |twin| is_unfilled(twin))
 }
@@ -130,8 +185,8 @@ fn next_step(context: &Context, cluster: &AuditedCluster, key: &MemberKey, choic
     let (offered, excluded): (Vec<_>, Vec<_>) =
         choices.iter().partition(|choice| choice.flaw == mildest && mildest <= Some(Flaw::Blank));
     let mut step = Advice::default();
-    let may_be_filled = |choice: &&Choice| choice.flaw == Some(Flaw::Blank) && choice.volume.attachment.is_some();
-    if offered.len() > 1 || excluded.iter().any(may_be_filled) {
+    let is_in_use = |choice: &&Choice| choice.flaw == Some(Flaw::Blank) && choice.volume.attachment.is_some();
+    if offered.len() > 1 || excluded.iter().any(is_in_use) {
         step = advice!(
             "Keep the one with the right data. If etcd has filled a blank one, the others are stale. To see the data on \
              those of main, take a backup, and audit again:"

@@ -2,6 +2,7 @@
 
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::format::utc;
+use etcd_backup_core::restore::Check;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
@@ -11,7 +12,7 @@ use crate::cluster::AuditedCluster;
 use crate::context::Context;
 use crate::finding::{Finding, Kind};
 use crate::sight::{Source, is_blind};
-use crate::verdict::check_again;
+use crate::verdict::{check_again, may_be_emptied};
 
 /// The advice for these kinds is safe while a file is missing in the state store.
 const SAFE_ADVICE: [Kind; 10] = [
@@ -60,6 +61,23 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
             .with_cause(Cause::Files(<&str>::from(&problem).to_owned()))
     };
     Some(finding.obstacle_if(true))
+}
+
+pub fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let store = &cluster.state_store;
+    let expected = cluster.records.filter(|_| cluster.deletion().is_none())?.keysets(&cluster.etcd);
+    let missing = expected.missing(&store.keys).filter(|_| store.found_in.len() == 1)?;
+    // `accept` would otherwise be about the cluster's data.
+    let is_sound = |check: &Check| check.outcome.is_ok() && may_be_emptied(context, cluster, check).is_none();
+    let is_known = cluster.records?.accepted.as_ref().is_none_or(|accepted| !accepted.is_unreadable);
+    let may_accept =
+        cluster.check().is_some_and(is_sound) && is_known && !cluster.health.lacks_data() && !cluster.is_restoring();
+    let next_step =
+        advice!("Replace no control-plane node of {} until that is solved. Then check again:", cluster.name)
+            .command(context.shell.audit(Some(&cluster.name)))
+            .then(may_accept.then(|| context.shell.offer_accept(&cluster.name)));
+    let finding = Finding::critical(Kind::StateStoreUnsafe, missing.text(), next_step);
+    Some(finding.with_cause(Cause::Keysets(missing)).obstacle_if(true))
 }
 
 pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {

@@ -43,6 +43,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     }
     let members = members::replacements(situation, &keys, &mut warnings)?;
     warnings.extend(volumes::encryption_warning(situation, &members));
+    warnings.extend(volumes::tags_warning(situation, &members));
     if let (Some(data), Some(spec)) = (&data, situation.spec()) {
         warnings.extend(version_warnings(&data.metadata, spec));
     }

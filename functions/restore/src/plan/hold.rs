@@ -2,6 +2,7 @@
 
 use etcd_backup_core::backup::{Backup, BackupWarning, STALE_AFTER, Source, TAKEN_TOGETHER, Verification};
 use etcd_backup_core::cluster::SnapshotState::Pending;
+use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Hold, Plan, Warning};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::StateStoreWarning;
@@ -12,17 +13,20 @@ use super::situation::Situation;
 
 /// A damaged backup never gets better, so a restore only waits for a person if it loses more than hourly snapshots do.
 const DAMAGE_ALLOWED: SignedDuration = SignedDuration::from_hours(1);
+const CLOCK_ERROR_ALLOWED: SignedDuration = SignedDuration::from_mins(1);
 
 /// The first reason to hold a plan. Those that only stop the event come last.
 pub fn first(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let mut of_warnings = plan.warnings.iter().filter_map(|warning| of_warning(plan, warning));
     of_warnings
         .next()
+        .or_else(|| clock_behind(plan, situation))
         .or_else(|| newer_backups(plan, situation))
         .or_else(|| pending_snapshot(plan, situation))
         .or_else(|| not_lost(plan, situation))
 }
 
+/// This names each warning, so that whoever adds one has to decide whether it holds a plan.
 fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
     match warning {
         Warning::AcceptedUnreadable => Some(Hold::AcceptedUnreadable),
@@ -30,10 +34,84 @@ fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
         Warning::SameBackup(_) => Some(Hold::SameBackup),
         Warning::Discarded(_) => Some(Hold::Discarded),
         Warning::Untagged(id) => Some(Hold::Untagged(id.clone())),
+        Warning::KeysetsMissing(_) => Some(Hold::KeysetsMissing),
         // Whoever names a backup has chosen its data.
-        Warning::Backup(BackupWarning::Doubtful(_)) if plan.event.backup.is_none() => Some(Hold::Doubtful),
-        _ => None,
+        Warning::Backup(warning) => of_backup_warning(warning).filter(|_| plan.event.backup.is_none()),
+        Warning::StateStore(
+            // `newer_backups` judges these.
+            StateStoreWarning::Unread(_)
+            | StateStoreWarning::SpecUnread(_)
+            // Nothing is known to be wrong, and a lost cluster must not wait for that.
+            | StateStoreWarning::PrivateKeysUnknown(_)
+            | StateStoreWarning::SpecInvalid(_)
+            | StateStoreWarning::BackupsElsewhere(..)
+            | StateStoreWarning::BackupStore(_)
+            | StateStoreWarning::CopyRead(..)
+            | StateStoreWarning::CopyWithoutBackups(..)
+            | StateStoreWarning::OriginalUnread(..),
+        )
+        | Warning::ImageUnchecked(_)
+        | Warning::DlmUnread(_)
+        // No other data would be better, and a person can solve these afterwards.
+        | Warning::OlderThanSpec(_)
+        | Warning::NewerThanSpec(_)
+        | Warning::NoEncryptionConfig(_)
+        | Warning::OldEncryptionKey(_)
+        | Warning::NewKeys
+        | Warning::NoNode(_)
+        | Warning::MoreNodes(_)
+        | Warning::NoCapacity(_)
+        | Warning::UnknownEtcdCluster(_)
+        | Warning::EncryptionDiffers(_)
+        | Warning::TagsDropped(_)
+        | Warning::TagsDemanded(_)
+        | Warning::TagsKept(_)
+        // Copies are only used if somebody asks for them, or if nothing else can be read.
+        | Warning::OlderCopies
+        | Warning::Copies
+        | Warning::CopiesNotGood(_)
+        | Warning::NoCopy(_)
+        // The restore fails before it touches the cluster.
+        | Warning::KeyUnusable(..)
+        // Applying a plan has its own rules for an unfinished restore.
+        | Warning::TakesOver(_)
+        | Warning::Unfinished { .. }
+        // No plan has these.
+        | Warning::NoRollback(..)
+        | Warning::NotAttached(..)
+        | Warning::NoBackupByKops(_)
+        | Warning::OtherData
+        | Warning::NotDeleted(..) => None,
     }
+}
+
+fn of_backup_warning(warning: &BackupWarning) -> Option<Hold> {
+    match warning {
+        BackupWarning::Doubtful(_) => Some(Hold::Doubtful),
+        BackupWarning::OlderUnreadable(_) => Some(Hold::MayBeEmptied),
+        // `newer_backups` and `clock_behind` judge these.
+        BackupWarning::PassedOver(..)
+        | BackupWarning::FromFuture(_)
+        // No sound backup has newer data.
+        | BackupWarning::Faulty(_)
+        // Somebody has named the time or the file.
+        | BackupWarning::NoReplay(..)
+        | BackupWarning::ReplayEndsEarly(_)
+        | BackupWarning::OtherEncryptionKeys(_)
+        | BackupWarning::EncryptionKeysUnchecked(_)
+        | BackupWarning::OtherCluster { .. }
+        | BackupWarning::TimeOfFile => None,
+    }
+}
+
+/// A backup is ignored because it is from the future, and by AWS's own time too. So it wasn't a node that misdated it.
+fn clock_behind(plan: &Plan, situation: &Situation) -> Option<Hold> {
+    let of_kops = situation.inventory.state_store.backup_store(&MAIN.into()).and_then(|store| store.last_written_at);
+    let ignored =
+        situation.backups.all.iter().filter(|one| one.at > plan.backup.at && one.is_from_future(plan.began_at));
+    let by_aws = ignored.filter_map(|one| if one.id.snapshot().is_some() { Some(one.at) } else { of_kops }).max()?;
+    let is_named = plan.event.backup.is_some() || plan.event.file.is_some();
+    (!is_named && by_aws > plan.made_at + CLOCK_ERROR_ALLOWED).then_some(Hold::ClockBehind)
 }
 
 /// Backups that should have newer data than the chosen one, and can't be read or are damaged.

@@ -1,9 +1,9 @@
 //! Decides what a new volume is like: like the old one, or else as kops's spec says, or else like its snapshots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::dlm::duplicate_keys;
-use etcd_backup_core::cluster::tags::{OFF, Tags, is_needed_by_kops};
+use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
 use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, has_etcd_tag};
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::restore::{NewVolume, Replacement, Warning};
@@ -27,11 +27,18 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
     let copy_of = situation.copies().and_then(|copies| copies.get(key));
     let (mut kind, tags) = match old {
         Some(old) => (old.kind.clone(), old.tags.clone()),
-        None => (kind_of_lost_volume(situation.member_spec(key), snapshot), tags_of_lost_volume(situation, snapshot)),
+        None => {
+            let tags = snapshot.map(|snapshot| Tags::clone(&snapshot.tags)).unwrap_or_default();
+            (kind_of_lost_volume(situation.member_spec(key), snapshot), tags)
+        }
     };
     if let Some(copied) = copy_of {
         kind.size_gib = kind.size_gib.max(copied.size_gib);
     }
+    let tags = match situation.spec() {
+        Some(spec) => tags::with_labels(tags, &spec.cloud_labels),
+        None => tags,
+    };
     let cluster = &situation.event.cluster;
     let tags = without_tags_of_dlm(situation, tags::of_member(tags, cluster, key, members, situation.settings));
     let (tags, dropped_tags) = split_inherited(situation, key, tags);
@@ -47,21 +54,26 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
 
 /// The tags that a member's new volume inherits, and the others.
 ///
-/// A clean-up tool marks a volume some days before it deletes it. With that mark, it would delete the new volume at once.
+/// A clean-up tool's mark would get the new volume deleted, however old the mark is. `kops update cluster` removes
+/// undeclared tags too.
 fn split_inherited(situation: &Situation, key: &MemberKey, tags: Tags) -> (Tags, Tags) {
     let oldest = situation.cluster().snapshots.get(key).and_then(|all| all.last().copied());
     let volumes = situation.volumes().into_values().flatten().collect_vec();
-    // Without a spec and a snapshot, only this shows a cloud label: all volumes have it.
-    let is_label = |key: &String, value: &String| match situation.spec() {
-        Some(spec) => spec.cloud_labels.contains_key(key),
-        None => oldest.is_none() && volumes.iter().all(|volume| volume.tags.get(key) == Some(value)),
+    // Without a spec, a tag counts as a cloud label if it is old, or else if all volumes have it.
+    let is_label = |key: &String, value: &String| match (situation.spec(), oldest) {
+        (Some(spec), _) => spec.cloud_labels.contains_key(key),
+        (None, Some(oldest)) => oldest.tags.get(key) == Some(value),
+        (None, None) => volumes.iter().all(|volume| volume.tags.get(key) == Some(value)),
     };
-    tags.into_iter().partition(|(key, value)| {
-        !tags::is_optional(key, situation.settings)
-            || key == OFF
-            || is_label(key, value)
-            || oldest.is_some_and(|oldest| oldest.tags.get(key) == Some(value))
-    })
+    tags.into_iter()
+        .partition(|(key, value)| tags::is_always_inherited(key, situation.settings) || is_label(key, value))
+}
+
+/// A warning about the tags that new volumes only get because they may be cloud labels.
+pub fn tags_warning(situation: &Situation, members: &BTreeMap<MemberKey, Replacement>) -> Option<Warning> {
+    let keys = members.values().filter_map(|member| member.new.as_ref()).flat_map(|new| new.tags.keys());
+    let kept = BTreeSet::from_iter(keys.filter(|key| !tags::is_always_inherited(key, situation.settings)).cloned());
+    (situation.spec().is_none() && !kept.is_empty()).then(|| Warning::TagsKept(kept.into_iter().collect()))
 }
 
 /// The volume that kops would create. Source: kops, `pkg/model/master_volumes.go`.
@@ -70,21 +82,13 @@ fn kind_of_lost_volume(spec: Option<&MemberSpec>, snapshot: Option<&Snapshot>) -
     // Somebody may have enlarged the volume by hand.
     let size_gib = in_spec.max(snapshot.map(|snapshot| snapshot.size_gib)).unwrap_or(SIZE_GIB);
     let spec = spec.cloned().unwrap_or_default();
-    let volume_type = spec.volume_type.filter(|name| !name.is_empty()).unwrap_or(VOLUME_TYPE.to_owned());
+    let volume_type = spec.volume_type.unwrap_or(VOLUME_TYPE.to_owned());
     let (iops, throughput) = match volume_type.as_str() {
         "io1" | "io2" => (spec.volume_iops.max(Some(IO_IOPS_MIN)), None),
         "gp3" => (spec.volume_iops.max(Some(GP3_IOPS_MIN)), spec.volume_throughput.max(Some(GP3_THROUGHPUT_MIN))),
         _ => (None, None),
     };
     VolumeKind { size_gib, volume_type, iops, throughput }
-}
-
-fn tags_of_lost_volume(situation: &Situation, snapshot: Option<&Snapshot>) -> Tags {
-    let tags = snapshot.map_or_else(Tags::new, |snapshot| (*snapshot.tags).clone());
-    match situation.spec() {
-        Some(spec) => tags::with_labels(tags, &spec.cloud_labels),
-        None => tags,
-    }
 }
 
 /// Removes the tags whose keys DLM adds to snapshots, because a volume with such a tag stops the whole policy.

@@ -1,10 +1,10 @@
 //! What people should do before, during and after a restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::volume_name;
+use etcd_backup_core::cluster::{create_tags, is_quorum};
 use etcd_backup_core::format::{NO_KOPS, list};
 use etcd_backup_core::ids::{BackupId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::restore::{Action, Drift, Event, Hold, IDLE_MAX, MovedVolume, Plan, Restore, Stage};
@@ -201,6 +201,7 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
         );
     }
     steps.extend(repairs(&restore.drift, shell));
+    steps.extend(dropped_tags(restore, shell));
     let members = plan.members.keys();
     let left_out = list(members.filter(|key| !restore.volumes.contains_key(key)));
     if !left_out.is_empty() {
@@ -222,6 +223,28 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
         );
     }
     steps
+}
+
+/// One command for each tag, so that a person can leave out a line.
+fn dropped_tags(restore: &Restore, shell: &Shell) -> Option<Advice> {
+    let mut volumes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (key, new) in restore.plan.new_volumes() {
+        for tag in &new.dropped_tags {
+            volumes.entry(tag).or_default().push(restore.new_volume(key));
+        }
+    }
+    let commands = volumes.into_iter().filter_map(|((key, value), ids)| {
+        let ids = Vec::from_iter(ids.into_iter().flatten());
+        (!ids.is_empty()).then(|| create_tags(shell, ids, &[(key.clone(), value.clone())].into()))
+    });
+    let commands = Vec::from_iter(commands);
+    (!commands.is_empty()).then(|| {
+        advice!(
+            "Add those tags of the old volumes that you need, such as Terraform's default_tags or an exemption from a \
+             clean-up. Leave out any mark for deletion:"
+        )
+        .commands(commands)
+    })
 }
 
 /// What to do about nodes and volumes that have changed since the backup.

@@ -30,7 +30,7 @@ impl Found {
 
     /// Notes in a daily run what the audit can't see later.
     pub fn note(&self, run: &mut DailyRun, now: Timestamp) {
-        run.reviewed_at = now;
+        (run.reviewed_at, run.is_deletion_handled) = (now, false);
         run.is_off = self.is_off || run.is_off && self.volumes.is_empty();
         if self.is_stopped {
             run.stopped_at = Some(now);

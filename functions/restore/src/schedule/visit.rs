@@ -1,7 +1,7 @@
 //! The schedule's work on one cluster: its daily run, or a review of its check.
 
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::Volume;
+use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Check, DailyRun, Event, Problem, Record, WEEK};
@@ -13,7 +13,7 @@ use super::found::{Found, unknown_restore_started_at};
 use crate::context::Context;
 use crate::locks::{KnownLocks, Locked};
 use crate::watch::REPEATED_AFTER;
-use crate::{apply, clean_up, locks, plan, watch};
+use crate::{apply, clean_up, keysets, locks, plan, watch};
 
 /// The daily check opens its backup again if that is older than this, because its KMS key may be gone.
 const TRUSTED_FOR: SignedDuration = SignedDuration::from_hours(2);
@@ -111,6 +111,8 @@ pub async fn review_check(visit: Visit<'_>, locks: &mut KnownLocks) -> Result<()
     }
     if !needs_check && let Some(check) = check {
         let store = state_store::read(context.aws, context.settings, cluster).await;
+        keysets::note(context, cluster, &remembered.keysets(&Cluster::find(cluster, &found.volumes, [])), &store.keys)
+            .await;
         let created_at = store.backup_store(&MAIN.into()).and_then(|main| main.created_at);
         let began_anew_at = created_at.max(unknown_restore_started_at(cluster, remembered, found));
         needs_check = lacks_evidence(check, &found.volumes, began_anew_at, now) || is_solved(context, check).await;
@@ -184,7 +186,8 @@ async fn lock(visit: Visit<'_>, run: &mut DailyRun, check: Option<&Check>, known
     (run.lock_failure, run.lock_again_at) = (None, None);
     // The rest of the time is for a drill.
     let locked =
-        timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref(), known))).await;
+        timeout(context.time_left() / 2, Box::pin(locks::lock(context, cluster, run.long_lock.as_ref(), None, known)))
+            .await;
     let delay = match locked {
         Ok(Ok(Locked::Done)) => return,
         Ok(Ok(Locked::Long(lock))) => return run.long_lock = Some(lock),

@@ -60,6 +60,11 @@ impl Check {
         }
     }
 
+    /// The warning about missing keysets. The audit sees those itself, so [`Self::is_restorable`] ignores them.
+    pub fn missing_keysets(&self) -> Option<&Warning> {
+        self.outcome.as_ref().ok()?.warnings.iter().find(|warning| matches!(warning, Warning::KeysetsMissing(_)))
+    }
+
     /// A plan only warns of a KMS key that it may not use, so that a person can still try. A check doesn't pass.
     fn unusable_key(&self) -> Option<&Warning> {
         self.outcome.as_ref().ok()?.warnings.iter().find(|warning| matches!(warning, Warning::KeyUnusable(..)))

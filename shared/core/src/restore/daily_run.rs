@@ -45,6 +45,9 @@ pub struct DailyRun {
     /// How many of those were deleted when, for the weekly report.
     #[serde(default)]
     pub deleted_snapshots: Vec<(Timestamp, usize)>,
+    /// Whether EC2 no longer has the cluster, and it has got its long lock, or gets none.
+    #[serde(default)]
+    pub is_deletion_handled: bool,
 }
 
 /// A lock of 90 days on the last good snapshot before a loss.

@@ -43,6 +43,12 @@ pub enum Hold {
     Damaged(Timestamp, Timestamp),
     #[error("the volume {0} of main still exists, although it has lost its tags")]
     Untagged(VolumeId),
+    #[error("a keyset is gone from the state store, so new control-plane nodes may not boot")]
+    KeysetsMissing,
+    #[error("this computer's clock is behind that of AWS, so the plan ignores the newest backups")]
+    ClockBehind,
+    #[error("etcd may have been emptied before this backup, and the older ones can't be read")]
+    MayBeEmptied,
 }
 
 impl Hold {

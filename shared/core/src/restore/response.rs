@@ -190,6 +190,9 @@ pub struct BackupList<T> {
     /// The JSON of a `Result<BTreeSet<SnapshotId>, String>`, for `prune`: what the audit's ledger promises.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promised: Option<String>,
+    /// The JSON of a `Result<Keysets, String>`, for a plan that the command makes itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keysets: Option<String>,
     /// The same for a person to read.
     pub text: String,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::event::Event;
+use super::keysets::MissingKeysets;
 use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, NoReplay, Unusable};
@@ -61,9 +62,11 @@ pub enum Warning {
     AcceptedUnreadable,
     /// A volume of `main` that only its snapshots show.
     Untagged(VolumeId),
-    /// The keys of recent tags that are left out, or that are only kept because EC2 demands one.
+    KeysetsMissing(MissingKeysets),
+    /// The keys of undeclared tags that are left out, or kept because EC2 demands one, or kept for lack of a spec.
     TagsDropped(Truncated<String, 10>),
     TagsDemanded(Truncated<String, 10>),
+    TagsKept(Truncated<String, 10>),
     // During a restore
     NoRollback(VolumeId, AwsError),
     NotAttached(MemberKey, String),
@@ -236,13 +239,19 @@ impl Warning {
             )
             .command(take_snapshot(volume)),
             Self::TagsDropped(keys) => advice!(
-                "These tags are newer than the members' oldest snapshots, and may be a mark for deletion, so the new \
-                 volumes don't get them: {}. If you need one, add it after the restore.",
+                "The new volumes don't get these tags of the old ones, because one may be a mark for deletion: {}. The \
+                 last steps of the restore show how to add them.",
                 tag_keys(keys)
             ),
+            Self::TagsKept(keys) => advice!(
+                "Without kops's spec, it is unknown which tags are declared, so the new volumes also get these: {}. If \
+                 one is a mark for deletion, remove it right after the restore.",
+                tag_keys(keys)
+            ),
+            Self::KeysetsMissing(missing) => missing.text().topic("state_store_unsafe"),
             Self::TagsDemanded(keys) => advice!(
-                "EC2 refuses new volumes or snapshots without recent tags of the old volumes, so they get all of these: \
-                 {}. If one is a mark for deletion, remove it from both right after the restore.",
+                "EC2 refuses new volumes or snapshots without further tags of the old volumes, so they get all of \
+                 these: {}. If one is a mark for deletion, remove it from both right after the restore.",
                 tag_keys(keys)
             ),
             Self::AcceptedUnreadable => advice!(

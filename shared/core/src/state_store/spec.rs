@@ -1,7 +1,10 @@
 //! kops's spec of a cluster, and the versions in it.
 
+use std::collections::BTreeMap;
+
 use jiff::SignedDuration;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
+use serde_saphyr::{Error, alias_limits, budget, options};
 
 use crate::cluster::tags::Tags;
 use crate::format::sanitize;
@@ -12,16 +15,17 @@ use crate::ids::{EtcdClusterName, MemberKey, is_valid_name};
 #[serde(rename_all = "camelCase")]
 pub struct Spec {
     /// The URL of the cluster's folder in the state store for which kops wrote the spec.
+    #[serde(default, deserialize_with = "non_empty")]
     pub config_base: Option<String>,
     /// For example `1.34.3`. It may also be a URL.
     pub kubernetes_version: Option<String>,
     pub etcd_clusters: Vec<EtcdClusterSpec>,
     /// kops adds these tags to all that it creates.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "labels")]
     pub cloud_labels: Tags,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     subnets: Vec<SubnetSpec>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     encryption_config: bool,
     #[serde(rename = "kubeAPIServer")]
     api_server: Option<ApiServerSpec>,
@@ -33,6 +37,7 @@ pub struct EtcdClusterSpec {
     /// For example `main`.
     pub name: EtcdClusterName,
     pub version: Option<String>,
+    #[serde(deserialize_with = "or_default")]
     pub etcd_members: Vec<MemberSpec>,
     backups: Option<BackupsSpec>,
     manager: Option<ManagerSpec>,
@@ -45,14 +50,17 @@ pub struct MemberSpec {
     /// For example `a`.
     pub name: String,
     /// The instance group of its control-plane node.
+    #[serde(deserialize_with = "non_empty")]
     pub instance_group: Option<String>,
+    #[serde(deserialize_with = "or_default")]
     pub encrypted_volume: bool,
     /// The id, ARN or alias of the KMS key.
-    #[serde(alias = "kmsKeyID")]
+    #[serde(alias = "kmsKeyID", deserialize_with = "non_empty")]
     pub kms_key_id: Option<String>,
     /// In GiB.
     pub volume_size: Option<i32>,
     /// For example `gp3`.
+    #[serde(deserialize_with = "non_empty")]
     pub volume_type: Option<String>,
     /// I/O operations per second.
     #[serde(alias = "volumeIOPS")]
@@ -63,18 +71,21 @@ pub struct MemberSpec {
 
 #[derive(Clone, Debug, Deserialize)]
 struct SubnetSpec {
+    #[serde(default, deserialize_with = "non_empty")]
     zone: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ApiServerSpec {
+    #[serde(default, deserialize_with = "non_empty")]
     encryption_provider_config: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct BackupsSpec {
+    #[serde(default, deserialize_with = "non_empty")]
     backup_store: Option<String>,
 }
 
@@ -82,14 +93,42 @@ struct BackupsSpec {
 #[serde(rename_all = "camelCase", default)]
 struct ManagerSpec {
     backup_interval: Option<String>,
+    #[serde(deserialize_with = "or_default")]
     env: Vec<Variable>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Variable {
+    #[serde(deserialize_with = "or_default")]
     name: String,
+    #[serde(deserialize_with = "or_default")]
     value: String,
+}
+
+/// For kops, an empty value is an absent one.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(value: D) -> Result<T, D::Error> {
+    Option::deserialize(value).map(Option::unwrap_or_default)
+}
+
+fn non_empty<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
+    or_default(value).map(|text: String| (!text.is_empty()).then_some(text))
+}
+
+fn labels<'de, D: Deserializer<'de>>(value: D) -> Result<Tags, D::Error> {
+    let labels: BTreeMap<String, Option<String>> = or_default(value)?;
+    Ok(labels.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
+}
+
+fn reason(error: &Error) -> String {
+    match error.without_snippet() {
+        Error::AliasError { error, .. } => reason(error),
+        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
+            "it is too large, or has too many YAML aliases".to_owned()
+        }
+        Error::IOError { cause } => sanitize(&cause.to_string()),
+        error => sanitize(&error.to_string()),
+    }
 }
 
 impl Spec {
@@ -103,11 +142,20 @@ impl Spec {
         struct File {
             spec: Spec,
         }
-        let first = serde_saphyr::read(&mut yaml).next().ok_or("it is empty")?;
-        let File { spec } = first.map_err(|error| match error.without_snippet() {
-            serde_saphyr::Error::IOError { cause } => sanitize(&cause.to_string()),
-            error => sanitize(&error.to_string()),
-        })?;
+        // kops writes some 2,000 nodes, and no alias. The audit reads several specs at a time.
+        let options = options! {
+            budget: budget! {
+                max_events: 100_000,
+                max_aliases: 1_000,
+                max_anchors: 1_000,
+                max_recorded_anchor_events: 20_000,
+                max_recorded_anchor_bytes: 1 << 20,
+                max_total_scalar_bytes: 4 << 20,
+            },
+            alias_limits: alias_limits! { max_total_replayed_events: 20_000 },
+        };
+        let first = serde_saphyr::read_with_options(&mut yaml, options).next().ok_or("it is empty")?;
+        let File { spec } = first.map_err(|error| reason(&error))?;
         let is_valid = |etcd: &EtcdClusterSpec| {
             let mut members = etcd.etcd_members.iter();
             is_valid_name(etcd.name.as_str())
@@ -207,6 +255,34 @@ spec:
         assert_eq!(main.backup_store(), Some("s3://state/k8s/backups/etcd/main"));
         let members = main.etcd_members.iter().map(|member| (member.encrypted_volume, member.volume_size));
         assert_eq!(Vec::from_iter(members), [(true, None), (false, Some(30))]);
+    }
+
+    #[test]
+    fn an_empty_value_is_an_absent_one() {
+        for (right, empty) in [
+            ("  other:", "  cloudLabels:\n  subnets: null\n  encryptionConfig: ~\n  kubeAPIServer:\n  other:"),
+            ("  other:", "  cloudLabels: {team: }\n  subnets: [{zone: ''}]\n  other:"),
+            ("{env: [", "{env: , other: ["),
+            ("{env: [", "{env: [{name: A, value: }, "),
+            ("encryptedVolume: true", "encryptedVolume: , volumeSize: , kmsKeyId: ''"),
+            ("  - name: main", "  - {name: events, etcdMembers: , backups: , manager: }\n  - name: main"),
+        ] {
+            let spec = Spec::parse(SPEC.replace(right, empty).as_bytes()).expect(empty);
+            let member = &spec.main().unwrap().etcd_members[0];
+            assert_eq!((member.name.as_str(), &member.kms_key_id, spec.region()), ("a", &None, None), "{empty}");
+        }
+    }
+
+    #[test]
+    fn aliases_have_a_budget() {
+        let with = |value: &str, count: usize| {
+            let labels = String::from_iter((0..count).map(|number| format!("    l{number}: *a\n")));
+            Spec::parse(format!("a: &a {value}{SPEC}  cloudLabels:\n{labels}").as_bytes()).map(drop)
+        };
+        assert_eq!(with("team", 40), Ok(()));
+        for refused in [with("team", 2000), with(&"x".repeat(500_000), 90)] {
+            assert_eq!(refused.unwrap_err(), "it is too large, or has too many YAML aliases");
+        }
     }
 
     #[test]

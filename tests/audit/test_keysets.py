@@ -1,0 +1,105 @@
+"""A keyset that is gone from the state store is critical, and holds a plan, until it is back or accepted."""
+
+import json
+
+import pytest
+
+from harness.images import put_on, replaced_image
+from harness.restore_helpers import apply, ask, changes, plan
+from harness.stack import STORE, Stack, down
+
+NAME = "k8s.mycompany.tld"
+CRITICAL, RESOLVED = (f"{word}: state store unsafe for {NAME}" for word in ("CRITICAL", "RESOLVED"))
+CA = "kubernetes-ca/keyset.yaml"
+
+
+def write(aws, cluster, path, body=b"secret"):
+    aws.boto("s3").put_object(**cluster.file_in(STORE, f"pki/private/{path}"), Body=body)
+
+
+def delete(aws, cluster, path):
+    aws.boto("s3").delete_object(**cluster.file_in(STORE, f"pki/private/{path}"))
+
+
+def without_ca(aws):
+    aws.advance(hours=1)
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    write(aws, cluster, "service-account/keyset.yaml")
+    assert stack.run(minutes=15) == []
+    delete(aws, cluster, CA)
+    write(aws, cluster, "kubernetes-ca/.keep", b"#")
+    assert stack.run(minutes=30) == [CRITICAL]
+    return stack, cluster
+
+
+def accepted_record(aws):
+    return aws.boto("dynamodb").get_item(TableName="restores", Key={"cluster": {"S": f"{NAME}/accepted"}})["Item"]
+
+
+def test_a_missing_keyset_is_critical_and_holds_the_plan_until_it_is_back(aws):
+    stack, cluster = without_ca(aws)
+    assert "kubernetes-ca" in stack.text and "etcd-backup accept" in stack.text
+    assert ask(aws, cluster, "check")["restorable"] is False
+    calls = len(aws.calls)
+    for options in ([], ["--local", "--state", STORE]):
+        run = aws.command("restore", NAME, "--yes", *options, "-o", "json")
+        assert run.returncode == 1 and "keyset" in json.loads(run.stdout)["held_because"], run
+    assert not changes(aws, calls)
+    write(aws, cluster, CA)
+    assert stack.run(minutes=30, only=("audit",)) == [RESOLVED]
+
+
+@pytest.mark.slow
+def test_accept_only_forgets_the_keysets_that_it_has_shown(aws):
+    stack, cluster = without_ca(aws)
+    write(aws, cluster, "etcd-manager-ca-main/keyset.yaml")
+    assert stack.run(minutes=15) == []
+    shown, before = ask(aws, cluster, "accept"), accepted_record(aws)
+    assert "kubernetes-ca" in shown["summary"]
+    assert aws.invoke("restore", shown["next_event"])["outcome"] == "accepted"
+    assert accepted_record(aws) == before and stack.run(minutes=30) == [RESOLVED]
+    delete(aws, cluster, "etcd-manager-ca-main/keyset.yaml")
+    assert stack.run(minutes=30) == [CRITICAL]
+    assert "changed again" in str(pytest.raises(Exception, aws.invoke, "restore", shown["next_event"]).value)
+
+
+@pytest.mark.slow
+def test_beside_a_loss_of_data_accept_is_only_offered_for_that(aws):
+    stack, cluster = without_ca(aws)
+    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    assert stack.run(minutes=90) == [f"CRITICAL: not restorable for {NAME}"]
+    of_keys = stack.text.partition("state_store_unsafe\n")[2].partition("\nCRITICAL")[0]
+    assert "kubernetes-ca" in of_keys and "accept" not in of_keys
+    assert "another Kubernetes cluster" in aws.command("accept", NAME, "--yes").stderr + aws.messages[-1]["message"]
+    stack.run(minutes=45)
+    assert [finding["kind"] for finding in stack.audits[-1]["findings"]] == ["state_store_unsafe"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["restore", "deletion"])
+def test_the_keysets_are_forgotten_after(aws, then):
+    stack, cluster = without_ca(aws)
+    if then == "restore":
+        assert apply(aws, plan(aws, cluster))["stage"] == "done"
+    else:
+        stack.delete(cluster)
+        assert aws.command("accept", NAME, "--yes").returncode == 0
+        stack.create(cluster)
+    assert CRITICAL not in stack.run(hours=1) and stack.text.startswith("OK")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", [("s3", "ListObjectsV2"), ("dynamodb", "Scan")])
+def test_a_failed_read_resolves_nothing(aws, call):
+    stack, _ = without_ca(aws)
+    down(aws, *call)
+    assert RESOLVED not in stack.run(minutes=45, only=("audit",))
+
+
+def test_a_marker_is_no_key(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    write(aws, cluster, ".keep", b"")
+    delete(aws, cluster, CA)
+    assert "has no private keys" in aws.invoke("audit", {"alert": False})["text"]
