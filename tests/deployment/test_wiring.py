@@ -134,7 +134,7 @@ def runs_for_changes():
 def test_the_functions_run_as_often_as_the_pages_and_the_code_say():
     assert len(runs("converge", None)) == DAY / HOUR, "converge corrects a change within an hour, and alerts once a day"
     assert len(runs("restore", None)) == DAY, "a restore is resumed within a minute"
-    code = (ROOT / "functions/audit/src/changes.rs").read_text()
+    code = (ROOT / "functions/audit/src/memory/history.rs").read_text()
     assert len(runs_for_changes()) == DAY / int(re.search(r"const AUDITED_EVERY.*from_mins\((\d+)", code)[1])
     [daily] = runs("audit", None)
     assert f"each day at {daily // HOUR:02}:{daily % HOUR:02} UTC" in (ROOT / "README.md").read_text()

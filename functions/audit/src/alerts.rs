@@ -1,4 +1,4 @@
-//! Sends the alerts. [`crate::changes`] decides what is news.
+//! Sends the alerts. [`crate::memory::history`] decides what is news.
 //!
 //! The messages are published before the records are saved. So one may come twice, but is never lost.
 
@@ -15,15 +15,18 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cause::FindingKey;
-use crate::changes::{Evidence, Incident};
-use crate::context::Context;
-use crate::evidence::Audited;
-use crate::finding::{Finding, Severity};
-use crate::memory::{Notes, Subject};
-use crate::response::Audit;
+use crate::facts::Facts;
+use crate::memory::history::{Evidence, Incident, past_incidents};
+use crate::model::Subject;
+use crate::model::cause::FindingKey;
+use crate::model::finding::{Finding, Severity};
+use crate::output::response::Audit;
+use crate::output::text;
+use crate::output::weekly;
+use crate::rules::evidence::Audited;
+use crate::rules::unchecked;
 use crate::rules::{self, Results};
-use crate::{runs, sight, text, unchecked, weekly};
+use crate::track::Context;
 
 /// What an audit sends. It is the field `alert` of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -64,7 +67,7 @@ impl Sender<'_> {
     ///
     /// If a message can't be published. The next audit then sends it.
     pub async fn send(&self, mode: Mode, audit: &mut Audit) -> Result<Option<usize>, Error> {
-        let Context { account, now, .. } = *self.context;
+        let Facts { account, now, .. } = **self.context;
         let mut sent = match mode {
             Mode::Nothing => return Ok(None),
             Mode::Changes => self.send_changes(audit).await.map(Some),
@@ -129,13 +132,13 @@ impl Sender<'_> {
         for subject in BTreeSet::from_iter(chain!(audited, known)) {
             let own = symptoms.get(&subject).map_or(&[][..], Vec::as_slice);
             let evidence = Audited::new(context, results, subject.as_ref(), own);
-            let mut notes = self.notes(&subject);
+            let mut notes = context.notes(&subject);
             if lost.contains(&subject) {
                 notes.history.incident = Some(Incident::new(context.now));
             }
             let changes = notes.history.add(&evidence);
             let past = &memory.of(&subject).past_incidents;
-            notes.past_incidents = weekly::past_incidents(past, changes.ended.as_ref(), context.now);
+            notes.past_incidents = past_incidents(past, changes.ended.as_ref(), context.now);
             ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
             new.insert(subject.clone(), changes.new);
             unconfirmed.insert(subject.clone(), notes.history.unsent(evidence.found()));
@@ -159,23 +162,6 @@ impl Sender<'_> {
             critical += self.send_unconfirmed(is_unsaved, error, audit).await?;
         }
         Ok(critical)
-    }
-
-    /// The stored history of a subject, with the ledger and the deadlines of this audit.
-    fn notes(&self, subject: &Subject) -> Notes {
-        let (context, stored) = (self.context, self.context.account.memory.of(subject));
-        let (history, sights) = (stored.history.clone(), sight::update(context, subject));
-        if context.account.ec2_failure().is_some() {
-            return Notes { sights, ..stored.clone() };
-        }
-        if let Some(cluster) = subject.as_ref().and_then(|name| context.clusters.get(name)) {
-            let (ledger, deadlines) = (cluster.ledger.clone(), cluster.deadlines.clone());
-            let has_only_listed = !cluster.only_listed_members().is_empty();
-            let only_listed_since = has_only_listed.then(|| stored.only_listed_since.unwrap_or(context.now));
-            return Notes { history, ledger, deadlines, sights, only_listed_since, ..Notes::default() };
-        }
-        let ledger = subject.as_ref().map(|name| runs::carry_over(context, name, &stored.ledger));
-        Notes { history, sights, ledger: ledger.unwrap_or_default(), ..Notes::default() }
     }
 
     async fn send_unconfirmed(

@@ -1,43 +1,21 @@
 //! `audit` checks whether every cluster could be restored, and sends an alert if not.
 //!
-//! It reads the `account`, applies the `rules` to it, and sends `alerts`. It doesn't plan a restore. The `verdict`
-//! reports the check that the function `restore` has recorded.
+//! Each folder is a layer, and only imports those before it: `model`, `memory`, `read`, `facts`, `track`, `rules` and
+//! `output`. The audit doesn't plan a restore. It reports the check that the function `restore` has recorded.
 
-mod account;
 mod alerts;
-mod bounded;
-mod calendar;
-mod cause;
-mod changes;
-mod channel;
-mod cluster;
-mod context;
-mod data;
-mod deadline;
-mod evidence;
-mod finding;
-mod format_1;
-mod locks;
+mod facts;
 mod memory;
-mod metrics;
-mod replica;
-mod response;
+mod model;
+mod output;
+mod read;
 mod rules;
-mod runs;
-mod sight;
-mod summary;
 #[cfg(test)]
 mod tests;
-mod text;
-mod unchecked;
-mod verdict;
-mod weekly;
+mod track;
 
 use std::collections::BTreeSet;
 
-use account::Account;
-use alerts::Mode;
-use context::Context;
 use etcd_backup_aws::Aws;
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_core::backup::{BackupError, Request, Selector};
@@ -47,11 +25,17 @@ use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::{Shell, ShellCommand};
-pub use finding::Severity;
 use jiff::Timestamp;
-pub use response::{Audit, Paragraph, Worst};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use self::alerts::Mode;
+use self::facts::Facts;
+pub use self::model::finding::Severity;
+pub use self::output::response::{Audit, Paragraph, Worst};
+use self::output::{calendar, metrics, text};
+use self::read::account::Account;
+use self::track::Context;
 
 /// An event that a person or a dashboard wrote.
 #[derive(Debug, Default, Deserialize)]
@@ -85,14 +69,14 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     if invocation.event["describe"] == true {
         return Ok(Response::Widget(calendar::DOCUMENTATION.to_owned()));
     }
-    let event = read(&invocation.event)?;
+    let event = parse(&invocation.event)?;
     let now = event.now.unwrap_or(invocation.now);
     let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
     let mut account = Account::read(&aws, &settings, &event.clusters, now, event.now.is_none()).await?;
     account.channel.only_looks = event.alert == Mode::Nothing && event.now.is_none() || event.widget.is_some();
     // The dashboard would join a command and its event in one line.
     let shell = Shell { has_events: invocation.shell.has_events && event.widget.is_none(), ..invocation.shell.clone() };
-    let context = Context::new(&settings, &shell, now, &account);
+    let context = Context::new(Facts::new(&settings, &shell, now, &account));
     let results = rules::run(&context);
     match account.ec2_failure() {
         None => event.clusters.iter().try_for_each(|name| check_name(&context, name))?,
@@ -138,7 +122,7 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
     Err(BackupError::not_found(&cluster.state_store, others).error(&request))
 }
 
-fn read(event: &Value) -> Result<AuditEvent, Error> {
+fn parse(event: &Value) -> Result<AuditEvent, Error> {
     if is_from_aws(event) {
         return Ok(AuditEvent::default());
     }

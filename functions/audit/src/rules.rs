@@ -7,9 +7,12 @@
 //! The tests' healthy clusters must pass all rules. If a new rule looks at something that they lack, add it to
 //! `healthy` in `tests.rs`, and to `_configuration` in `tests/harness/fleet.py`.
 
+mod channel;
 mod deadlines;
 mod duplicates;
 mod etcd;
+pub mod evidence;
+pub mod locks;
 mod losses;
 mod old_data;
 mod policy;
@@ -17,9 +20,12 @@ mod replica;
 mod restores;
 mod retention;
 mod snapshot_tags;
+mod sources;
 mod stack;
 pub mod state_store;
 pub mod surplus;
+pub mod unchecked;
+pub mod verdict;
 mod volumes;
 
 use std::cmp::Reverse;
@@ -29,10 +35,9 @@ use etcd_backup_core::ids::ClusterName;
 use itertools::chain;
 
 pub use self::old_data::AGE_ALLOWED;
-use crate::context::Context;
-use crate::finding::{self, Finding, Severity};
-use crate::verdict::{self, Verdict};
-use crate::{channel, locks, sight};
+use self::verdict::Verdict;
+use crate::model::finding::{self, Finding, Severity};
+use crate::track::Context;
 
 pub struct Results {
     pub verdicts: BTreeMap<ClusterName, Verdict>,
@@ -56,7 +61,7 @@ impl Results {
 pub fn run(context: &Context) -> Results {
     let mut symptoms = all_rules(context);
     symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
-    symptoms.retain(|finding| sight::is_founded(context, finding));
+    symptoms.retain(|finding| sources::is_founded(context, finding));
     let blocked =
         BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));
     let mut verdicts = BTreeMap::new();
@@ -66,7 +71,7 @@ pub fn run(context: &Context) -> Results {
         symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
     }
     symptoms
-        .extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(|it| sight::is_founded(context, it)));
+        .extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(|it| sources::is_founded(context, it)));
     for finding in &mut symptoms {
         state_store::hold_back_advice(context, finding);
     }
@@ -95,8 +100,8 @@ fn all_rules(context: &Context) -> Vec<Finding> {
         stack::too_many_clusters(context),
         channel::subscriber_missing(context),
         stack::records_unreadable(context),
-        sight::blind(context, &None),
-        sight::lists_refused(context),
+        sources::blind(context, &None),
+        sources::lists_refused(context),
         policy::policy_unreadable(context),
         policy::policy_missing(context),
         policy::policy_unmanaged(context),
@@ -122,7 +127,7 @@ fn all_rules(context: &Context) -> Vec<Finding> {
     findings.extend(volumes::root_volumes_with_too_many_tags(context));
     for cluster in context.clusters.values() {
         let found = chain!(
-            sight::blind(context, &Some(cluster.name.clone())),
+            sources::blind(context, &Some(cluster.name.clone())),
             stack::accepted_unreadable(context, cluster),
             old_data::no_good_new_backups(context, cluster),
             etcd::members_only_listed(context, cluster),

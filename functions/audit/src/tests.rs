@@ -37,8 +37,8 @@ use insta::assert_snapshot;
 use jiff::SignedDuration;
 use serde_json::json;
 
-use super::cause::Cause;
-use super::finding::Finding;
+use super::model::cause::Cause;
+use super::model::finding::{self, Finding};
 use super::*;
 
 /// Breaks a healthy cluster.
@@ -215,7 +215,7 @@ fn restored(account: &mut Account, stages: &[(Stage, &str)]) {
 fn audit(account: &Account, now: &str) -> Audit {
     let table = |name: &str| (name == "RESTORES_TABLE").then(|| "restores".to_owned());
     let settings = Settings::read(&table).unwrap();
-    let context = Context::new(&settings, &SHELL, time(now), account);
+    let context = Context::new(Facts::new(&settings, &SHELL, time(now), account));
     audit_in(&context)
 }
 

@@ -1,4 +1,4 @@
-//! The rules about the snapshots that DLM owes now. [`crate::deadline`] decides when they are late.
+//! The rules about the snapshots that DLM owes now. `track` decides when they are late.
 
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, owner};
@@ -8,17 +8,17 @@ use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::ledger::Run;
 
 use super::snapshot_tags::tags_hide_snapshot;
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::deadline::Deadline;
-use crate::finding::{Finding, Kind, Severity};
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::deadline::Deadline;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind, Severity};
+use crate::track::Context;
 
 const FIND_THE_CAUSE: &str = "To find the cause, look in CloudTrail for failed calls of CreateSnapshot.";
 
 pub fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let findings = cluster.etcd.volumes.iter().filter_map(|(key, volumes)| {
-        let deadline = cluster.deadlines.get(key).filter(|one| one.is_passed || one.has_stopped)?;
+        let deadline = context.tracked(cluster).deadlines.get(key).filter(|one| one.is_passed || one.has_stopped)?;
         // Another finding says why.
         if !context.is_served(volumes[0]) || tags_hide_snapshot(context, volumes[0]) {
             return None;
@@ -56,7 +56,7 @@ fn deadline_passed(context: &Context, cluster: &AuditedCluster, key: &MemberKey,
         |(_, at, run): (_, _, &Run)| at >= context.due_run && run.gone.keys().any(|id| run.snapshots[id] == *key);
     let (message, step) = if let Some(pending) = of_dlm.first() {
         (format!("{lack} {} is still pending.", pending.id), "This ends when EC2 has completed it.".to_owned())
-    } else if cluster.ledger.runs().any(is_deleted) {
+    } else if context.tracked(cluster).ledger.runs().any(is_deleted) {
         (format!("{lack} Its later ones were deleted."), "DLM's next snapshot ends this finding.".to_owned())
     } else {
         let step = format!("{FIND_THE_CAUSE} Only a snapshot by DLM ends this finding.");
@@ -91,7 +91,8 @@ pub fn with_effect<'a>(
 ) -> Finding {
     let affected = volumes.into_iter().filter_map(|volume| {
         let (name, key) = owner(&volume.tags)?;
-        let deadline = context.clusters.get(&name)?.deadlines.get(&key).filter(|one| one.is_late(context.now))?;
+        let deadline =
+            context.tracked(context.clusters.get(&name)?).deadlines.get(&key).filter(|one| one.is_late(context.now))?;
         tags_hide_snapshot(context, volume).then_some((name, key, deadline))
     });
     if let Some((name, key, deadline)) = affected.min_by_key(|(_, key, _)| !key.is_main()) {

@@ -14,10 +14,10 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use super::volumes::{open_question, remove_from_cluster};
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::track::Context;
 
 /// One run of kops or Terraform creates its volumes within this time (an estimate).
 const CREATED_TOGETHER: SignedDuration = SignedDuration::from_mins(5);

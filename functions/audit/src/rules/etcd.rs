@@ -13,10 +13,10 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use super::volumes::remove_from_cluster;
-use crate::cause::Cause;
-use crate::cluster::{AuditedCluster, BOOTED_WITHIN};
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::{AuditedCluster, BOOTED_WITHIN};
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::track::Context;
 
 /// A member whose Leases are this much older than the others' is cut off, and the next failure costs the quorum. A
 /// shorter time would report each node that is being replaced. Test: `problems_of_the_running_etcd`.

@@ -14,11 +14,11 @@ use itertools::Itertools;
 
 use super::state_store::backups_stopped;
 use super::volumes::{open_question, remove_from_cluster};
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::locks::long_lock;
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::rules::locks::long_lock;
+use crate::track::Context;
 
 pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let AuditedCluster { name, health, .. } = cluster;

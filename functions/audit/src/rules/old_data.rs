@@ -7,10 +7,10 @@ use itertools::chain;
 use jiff::SignedDuration;
 
 use super::state_store::backups_stopped;
-use crate::cause::Cause;
-use crate::cluster::{AuditedCluster, BACKUP_INTERVAL};
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::{AuditedCluster, BACKUP_INTERVAL};
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::track::Context;
 
 /// The good data may always be this old.
 pub const AGE_ALLOWED: SignedDuration = SignedDuration::from_hours(3);

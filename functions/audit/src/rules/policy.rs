@@ -6,14 +6,14 @@ use etcd_backup_core::dlm::{
     DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt,
 };
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
-
 use itertools::Itertools;
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::sight::{Source, is_blind};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source;
+use crate::track::Context;
+use crate::track::sources::is_blind;
 
 /// Reports that access to DLM is denied, because that lasts, and hides all findings about the policy.
 ///
@@ -62,7 +62,11 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
         }
     };
     let has_gap = |cluster: &&AuditedCluster| {
-        cluster.etcd.volumes.keys().any(|key| cluster.deadlines.get(key).is_some_and(|one| one.is_late(context.now)))
+        cluster
+            .etcd
+            .volumes
+            .keys()
+            .any(|key| context.tracked(cluster).deadlines.get(key).is_some_and(|one| one.is_late(context.now)))
     };
     let clusters = Vec::from_iter(context.clusters.values().filter(has_gap).map(|cluster| cluster.name.clone()));
     if !clusters.is_empty() {

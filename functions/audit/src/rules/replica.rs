@@ -5,11 +5,11 @@ use etcd_backup_core::format::{sanitize, short_list, utc};
 use etcd_backup_core::ids::MAIN;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::replica::{File, Replica};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::read::replica::{File, Replica};
+use crate::track::Context;
 
 /// S3 replicates most files within 15 minutes, but large ones may take hours (S3 user guide, "Troubleshooting
 /// replication"). A shorter limit would warn of delays that end by themselves.

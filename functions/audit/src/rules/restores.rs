@@ -6,10 +6,10 @@ use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::restore::{Restore, Stage, Warning};
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::track::Context;
 
 /// This looks at all records, because nothing else may be left of a cluster during its restore.
 pub fn restore_unfinished(context: &Context) -> Vec<Finding> {

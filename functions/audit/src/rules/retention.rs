@@ -9,12 +9,12 @@ use etcd_backup_core::ids::{MemberKey, SnapshotId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
-use crate::cause::{Cause, FindingKey};
-use crate::changes::AUDITED_EVERY;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind, Severity, described};
-use crate::runs::{Runs, lacks_too_many};
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::history::AUDITED_EVERY;
+use crate::model::cause::{Cause, FindingKey};
+use crate::model::finding::{Finding, Kind, Severity, described};
+use crate::track::runs::{Runs, lacks_too_many};
+use crate::track::{Context, Tracked};
 
 /// How many volumes, snapshots or runs a message names.
 const NAMED_MAX: usize = 3;
@@ -31,14 +31,17 @@ struct Gone<'a> {
 /// Each deletion, and each daily run that most members of `main` have missed, is news once.
 pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let name = &cluster.name;
-    let gone = gone(cluster);
-    let daily = Runs::of_main(cluster);
+    let gone = gone(context.tracked(cluster));
+    let daily = Runs::of_main(context, cluster);
     // While another finding says that a member gets no snapshots, the gap is still growing.
-    let has_ended = |key: &MemberKey| cluster.deadlines.get(key).is_some_and(|one| !one.is_reported(context.now));
-    let missed = Runs::missed_by(cluster, ScheduleKind::Daily).filter(|(_, key)| key.is_main() && has_ended(key));
+    let has_ended =
+        |key: &MemberKey| context.tracked(cluster).deadlines.get(key).is_some_and(|one| !one.is_reported(context.now));
+    let missed =
+        Runs::missed_by(context, cluster, ScheduleKind::Daily).filter(|(_, key)| key.is_main() && has_ended(key));
     let missed_run = missed.map(|(run, _)| run).filter(|run| daily.missing.contains(run)).max();
-    let sparse = Vec::from_iter(cluster.ledger.books.iter().filter_map(|(kind, book)| {
-        let missed = Runs::missed_by(cluster, *kind).filter(|(_, key)| has_ended(key)).counts_by(|(_, key)| key);
+    let sparse = Vec::from_iter(context.tracked(cluster).ledger.books.iter().filter_map(|(kind, book)| {
+        let missed =
+            Runs::missed_by(context, cluster, *kind).filter(|(_, key)| has_ended(key)).counts_by(|(_, key)| key);
         let members = missed.into_iter().filter(|(_, number)| lacks_too_many(*number, book.terms.count));
         Some((*kind, book.terms.count, members.sorted().collect_vec())).filter(|(.., members)| !members.is_empty())
     }));
@@ -101,8 +104,8 @@ pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Fi
 }
 
 /// The latest deletion comes first, and in it the daily snapshots of `main`.
-fn gone<'a>(cluster: &'a AuditedCluster) -> Vec<Gone<'a>> {
-    let all = cluster.ledger.runs().flat_map(|(kind, at, run)| {
+fn gone(tracked: &Tracked) -> Vec<Gone<'_>> {
+    let all = tracked.ledger.runs().flat_map(|(kind, at, run)| {
         let gone = run.gone.iter();
         gone.map(move |(id, found_at)| Gone { found_at: *found_at, kind, run: at, id, member: &run.snapshots[id] })
     });
@@ -115,11 +118,11 @@ fn gone<'a>(cluster: &'a AuditedCluster) -> Vec<Gone<'a>> {
 fn most_are_gone(context: &Context, cluster: &AuditedCluster, gone: &[Gone]) -> Option<Timestamp> {
     let gone = gone.iter().filter(|one| one.kind == ScheduleKind::Daily && one.member.is_main()).collect_vec();
     let found_at = gone.first()?.found_at;
-    let runs = &cluster.ledger.books.get(&ScheduleKind::Daily)?.runs;
+    let runs = &context.tracked(cluster).ledger.books.get(&ScheduleKind::Daily)?.runs;
     let promised = runs.values().flat_map(|run| run.snapshots.iter()).filter(|(_, member)| member.is_main());
     let unlocked = promised.filter(|(id, _)| !context.account.locks.contains_key(id)).count();
     // A run before the second audit would end the finding before it is sent.
-    let has_new_run = Runs::of_main(cluster).taken.last().is_some_and(|run| *run >= found_at + AUDITED_EVERY);
+    let has_new_run = Runs::of_main(context, cluster).taken.last().is_some_and(|run| *run >= found_at + AUDITED_EVERY);
     let are_most = gone.len() * 2 > unlocked && BTreeSet::from_iter(gone.iter().map(|one| one.run)).len() > 1;
     (are_most && !has_new_run).then_some(found_at)
 }

@@ -15,10 +15,10 @@ use itertools::Itertools;
 use jiff::Timestamp;
 
 use super::deadlines::with_effect;
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind, described};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind, described};
+use crate::track::Context;
 
 /// How many snapshots a message names.
 const NAMED_MAX: usize = 3;
@@ -60,7 +60,11 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
 /// Promised snapshots that no longer count for the member that the ledger has, even if their volume is gone.
 pub fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let name = &cluster.name;
-    let promised = cluster.ledger.promised(context.now).filter_map(|(id, key)| Some((context.snapshot(id)?, key)));
+    let promised = context
+        .tracked(cluster)
+        .ledger
+        .promised(context.now)
+        .filter_map(|(id, key)| Some((context.snapshot(id)?, key)));
     let mut disowned = promised.filter(|(snapshot, key)| !context.counts_for(snapshot, name, key)).collect_vec();
     if disowned.is_empty() {
         return None;

@@ -3,11 +3,12 @@
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::sight::{Source, is_blind};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source;
+use crate::track::Context;
+use crate::track::sources::is_blind;
 
 /// The functions have the memory and the time for so many clusters: see `make bench ONLY='large_audit morning'`.
 const CLUSTERS_MAX: usize = 500;

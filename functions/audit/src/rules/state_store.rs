@@ -7,12 +7,13 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::sight::{Source, is_blind};
-use crate::verdict::{check_again, may_be_emptied};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source;
+use crate::rules::verdict::{check_again, may_be_emptied};
+use crate::track::Context;
+use crate::track::sources::is_blind;
 
 /// The advice for these kinds is safe while a file is missing in the state store.
 const SAFE_ADVICE: [Kind; 10] = [

@@ -6,10 +6,10 @@ use etcd_backup_core::advice::advice;
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, iproduct};
 
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind, described};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind, described};
+use crate::track::Context;
 
 /// Nine rolling updates of three nodes leave more snapshots than this. They then cost over twice as much as the backups.
 const EXPIRED_ORPHANS_MAX: usize = 1_000;

@@ -12,10 +12,10 @@ use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::{Itertools, chain};
 
 use super::deadlines::with_effect;
-use crate::cause::Cause;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind, described};
+use crate::facts::cluster::AuditedCluster;
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind, described};
+use crate::track::Context;
 
 /// The command after which control-plane nodes, kops and DLM don't find a volume any more.
 pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {

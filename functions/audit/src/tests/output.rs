@@ -145,7 +145,7 @@ fn the_calendar() {
         known.insert(BackupId::Snapshot(format!("snap-main-{member}-19-06-00").into()), verification);
     }
     let settings = Settings::read(&|_| None).unwrap();
-    let context = Context::new(&settings, &SHELL, time(NOW), &account);
+    let context = Context::new(Facts::new(&settings, &SHELL, time(NOW), &account));
     assert_snapshot!(calendar_as_text(&context), @"
     critical Audited at 2026-11-22 07:30 UTC.
     hourly Nov 22 Nov 21 Nov 20 Nov 19 Nov 18 Nov 17 Nov 16 Nov 15 Nov 14 Nov 13 Nov 12 Nov 11 Nov 10 Nov 9
@@ -174,7 +174,7 @@ fn the_calendar_has_a_row_for_the_backups_of_kops() {
     let backups = ["22T06:00", "22T07:15", "21T05:59", "19T12:00", "18T12:00"];
     let files = backups.map(|at| format!("{}/_etcd_backup.meta", name(at)));
     add_backup_store(&mut account, files.into());
-    let context = Context::new(&settings, &SHELL, time(NOW), &account);
+    let context = Context::new(Facts::new(&settings, &SHELL, time(NOW), &account));
     let text = calendar_as_text(&context);
     assert_snapshot!(text.lines().nth(3).unwrap(), @"by kops ✓ · ✓ · ✓ · · · · · · · · ·");
     assert!(calendar::html(&context, &rules::run(&context), false).contains("2 backups by kops"));
@@ -196,13 +196,13 @@ fn sample_events_are_accepted() {
     let samples = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     for path in samples {
         let event = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-        assert!(read(&event).is_ok(), "{}", path.display());
+        assert!(parse(&event).is_ok(), "{}", path.display());
     }
 }
 
 #[test]
 fn wrong_events_are_refused() {
-    let error = |event: Value| read(&event).unwrap_err().to_string();
+    let error = |event: Value| parse(&event).unwrap_err().to_string();
     assert_snapshot!(error(json!({"cluster": "k8s"})), @"cluster: unknown field `cluster`, expected one of `now`, `clusters`, `alert`, `widgetContext`");
 }
 

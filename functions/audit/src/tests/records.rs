@@ -3,9 +3,9 @@
 use serde::Deserialize;
 
 use super::*;
-use crate::finding::Kind;
-use crate::format_1::Alerts;
 use crate::memory::Notes;
+use crate::memory::format_1::Alerts;
+use crate::model::finding::Kind;
 
 fn entry(record: &str) -> Value {
     serde_json::from_str::<Value>(record).unwrap()["entries"][0].take()
@@ -41,7 +41,7 @@ fn the_largest_settings_fit_into_a_record() {
         account.snapshots.push(Snapshot { id, ..snapshot(&volume, HOURLY_SCHEDULE_NAME, started) });
     }
     let settings = Settings::read(&|name| name.ends_with("RETAIN_COUNT").then(|| "1000".to_owned())).unwrap();
-    let mut ledger = Context::new(&settings, &SHELL, time(NOW), &account).clusters[&"k8s".into()].ledger.clone();
+    let mut ledger = Context::new(Facts::new(&settings, &SHELL, time(NOW), &account)).notes(&Some("k8s".into())).ledger;
     assert!(json!(ledger).to_string().len() > 400_000);
     ledger.shorten_to_fit();
     assert!(json!(ledger).to_string().len() < 300_000);

@@ -5,7 +5,7 @@ use etcd_backup_core::settings::RecordsPlace;
 use etcd_backup_core::state_store::StateStoreWarning;
 
 use super::*;
-use crate::finding::Severity;
+use crate::model::finding::Severity;
 
 /// Holds for each audit of all tests.
 pub fn assert_consistent(audit: &Audit) {
@@ -31,7 +31,7 @@ fn audited(has_stack: bool, store: StateStore, change: impl FnOnce(&mut Account)
     let place = if has_stack { RecordsPlace::Table("restores".into()) } else { RecordsPlace::File("file".into()) };
     let settings = Settings { records: Some(place), ..Settings::read(&|_| None).unwrap() };
     account.state_stores.entry("k8s".into()).or_insert(store);
-    audit_in(&Context::new(&settings, &SHELL, time(NOW), &account))
+    audit_in(&Context::new(Facts::new(&settings, &SHELL, time(NOW), &account)))
 }
 
 /// The first word, whether the cluster can be restored, and the kinds of the findings.

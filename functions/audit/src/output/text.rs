@@ -9,14 +9,14 @@ use etcd_backup_core::format::{count, list, utc};
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
-use crate::cause::FindingKey;
-use crate::changes::{End, Incident};
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
-use crate::locks;
-use crate::memory::Subject;
-use crate::response::{Audit, Paragraph};
-use crate::summary::{COLUMNS, ClusterSummary};
+use crate::memory::history::{End, Incident};
+use crate::model::Subject;
+use crate::model::cause::FindingKey;
+use crate::model::finding::{Finding, Kind};
+use crate::output::response::{Audit, Paragraph};
+use crate::output::summary::{COLUMNS, ClusterSummary};
+use crate::rules::locks;
+use crate::track::Context;
 
 /// How many clusters, findings and things that weren't looked at a text lists.
 const CLUSTERS_MAX: usize = 20;

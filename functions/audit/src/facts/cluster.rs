@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Reason, Source, Verification};
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
-use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
-use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::lock::{Lock, Locks};
 use etcd_backup_core::restore::{Check, Problem, Record, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
@@ -17,11 +15,9 @@ use etcd_backup_records::Remembered;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::account::{Account, Listed};
-use crate::cause::Cause;
-use crate::data::Data;
-use crate::deadline::Deadline;
-use crate::runs::Observed;
+use crate::facts::data::Data;
+use crate::model::cause::Cause;
+use crate::read::account::{Account, Listed};
 
 /// Two daily checks. An older one doesn't count, or a dead schedule would leave "restorable" standing for ever.
 /// Test: `clusters_that_could_not_be_restored`.
@@ -61,10 +57,6 @@ pub struct AuditedCluster<'a> {
     pub records: Option<&'a Remembered>,
     /// Its restores, with an idle one as it will end.
     pub restores: Record<Restore>,
-    /// Its ledger, its schedules and its deadlines after this audit. [`Context`](crate::context::Context) adds them.
-    pub ledger: Ledger,
-    pub schedules: BTreeMap<ScheduleKind, Observed>,
-    pub deadlines: BTreeMap<MemberKey, Deadline>,
     /// The locks of all snapshots in the account.
     locks: &'a Locks,
     now: Timestamp,
@@ -123,9 +115,6 @@ impl<'a> AuditedCluster<'a> {
             is_stopped,
             records,
             restores,
-            ledger: Ledger::default(),
-            schedules: BTreeMap::new(),
-            deadlines: BTreeMap::new(),
             locks,
             now,
         }

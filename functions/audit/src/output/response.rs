@@ -9,12 +9,12 @@ use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::context::Context;
-use crate::finding::{Finding, Severity};
+use crate::model::finding::{Finding, Severity};
+use crate::output::summary::ClusterSummary;
 use crate::rules::Results;
 use crate::rules::surplus::possibly_lost;
-use crate::summary::ClusterSummary;
-use crate::unchecked;
+use crate::rules::unchecked;
+use crate::track::Context;
 
 /// The result of an audit.
 #[derive(Debug, Serialize, Deserialize)]

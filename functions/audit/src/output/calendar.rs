@@ -16,14 +16,14 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use maud::{Markup, PreEscaped, html};
 
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::Finding;
+use crate::facts::cluster::AuditedCluster;
+use crate::model::finding::Finding;
+use crate::output::summary::ClusterSummary;
 use crate::rules::Results;
-use crate::runs::{Runs, lacks_too_many};
-use crate::summary::ClusterSummary;
-use crate::unchecked;
-use crate::verdict::Verdict;
+use crate::rules::unchecked;
+use crate::rules::verdict::Verdict;
+use crate::track::Context;
+use crate::track::runs::{Runs, lacks_too_many};
 
 /// The documentation that the console shows to people who add the widget to a dashboard.
 pub const DOCUMENTATION: &str = "\
@@ -169,9 +169,9 @@ fn cluster_rows(
                     td.note { (note(key, findings)) }
                     @let snapshots = cluster.snapshots_of(key);
                     @if let Some(schedule) = hourly(context) {
-                        (hourly_cell(schedule, &Runs::of_member(cluster, ScheduleKind::Hourly, key)))
+                        (hourly_cell(schedule, &Runs::of_member(context, cluster, ScheduleKind::Hourly, key)))
                     }
-                    @let daily = Runs::of_member(cluster, ScheduleKind::Daily, key);
+                    @let daily = Runs::of_member(context, cluster, ScheduleKind::Daily, key);
                     @for run in runs { (cell(context, cluster, snapshots, *run, &daily)) }
                 }
             }

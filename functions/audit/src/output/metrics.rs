@@ -6,8 +6,8 @@ use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::finding::{Finding, Severity};
-use crate::response::Audit;
+use crate::model::finding::{Finding, Severity};
+use crate::output::response::Audit;
 
 /// Returns a log line for each cluster. If all clusters were audited, there is also one for the whole account.
 ///

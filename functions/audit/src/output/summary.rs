@@ -5,10 +5,10 @@ use etcd_backup_core::ids::ClusterName;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::runs::Runs;
-use crate::verdict::Verdict;
+use crate::facts::cluster::AuditedCluster;
+use crate::rules::verdict::Verdict;
+use crate::track::Context;
+use crate::track::runs::Runs;
 
 /// The headings of [`ClusterSummary::row`].
 pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "DAILY", "LAST DRILL", "SNAPSHOT LOCK"];
@@ -78,7 +78,7 @@ impl ClusterSummary {
                 .map(|drill| LastDrill { at: drill.started_at, seconds: drill.drill_seconds() }),
             locked_until: cluster.locked_until(now),
             checked_at: cluster.check().map(|check| check.began_at),
-            daily: Runs::of_main(cluster),
+            daily: Runs::of_main(context, cluster),
             is_stopped: cluster.is_stopped,
             down: match restore {
                 Some(restore) => Some(format!("{} The restore {} has begun.", state.text(), restore.id())),

@@ -8,14 +8,15 @@ use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{BackupStore, Files};
 use jiff::Timestamp;
 
-use crate::cause::{Cause, FindingKey};
-use crate::changes::{AUDITED_EVERY, End, Evidence, Incident, Reading, Sent};
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Reading, Sent};
+use crate::model::cause::{Cause, FindingKey};
+use crate::model::finding::{Finding, Kind};
+use crate::rules::unchecked;
+use crate::rules::verdict::Verdict;
 use crate::rules::{AGE_ALLOWED, Results};
-use crate::verdict::Verdict;
-use crate::{sight, unchecked};
+use crate::track::Context;
+use crate::track::sources;
 
 /// The evidence about a cluster, or about the account.
 pub struct Audited<'a> {
@@ -53,7 +54,7 @@ impl<'a> Audited<'a> {
 
     /// Whether a member still waits for a snapshot, even if it has no volume or another finding says why.
     fn is_still_late(&self, key: &FindingKey) -> bool {
-        let mut deadlines = self.cluster().into_iter().flat_map(|cluster| &cluster.deadlines);
+        let mut deadlines = self.cluster().into_iter().flat_map(|cluster| &self.context.tracked(cluster).deadlines);
         key.kind == Kind::SnapshotMissing
             && deadlines.any(|(member, deadline)| {
                 let is_meant = key.is_at(member) && (member.is_main() || !key.is_critical());
@@ -65,7 +66,7 @@ impl<'a> Audited<'a> {
     fn is_unknown(&self, Sent { key, since, .. }: &Sent) -> bool {
         let account = self.context.account;
         if let Some(Cause::Blind(source)) = &key.cause {
-            return !sight::is_clear(self.context, &self.name.cloned(), source);
+            return !sources::is_clear(self.context, &self.name.cloned(), source);
         }
         let lacks_channel = key.kind == Kind::SubscriberMissing && account.channel.read_failure.is_some();
         if lacks_channel || account.ec2_failure().is_some() || account.groups_failure.is_some() {
@@ -97,7 +98,7 @@ impl<'a> Audited<'a> {
             }
             // The rule waits until a gap has ended.
             Kind::RetentionWrong if !key.is_critical() => {
-                cluster.deadlines.values().any(|it| it.is_reported(self.now()))
+                self.context.tracked(cluster).deadlines.values().any(|it| it.is_reported(self.now()))
             }
             Kind::VolumeMissing => cluster.is_restoring() || matches!(cluster.health.state(), ClusterState::Unknown(_)),
             Kind::RestoreUnfinished | Kind::EtcdWarning | Kind::LockFailed => lacks_records,

@@ -12,74 +12,50 @@ use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::runs::{DUE_AFTER, NEXT_RUN_WITHIN, STARTED_WITHIN, Timetable};
 use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
-use serde::{Deserialize, Serialize};
 
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
+use super::Tracked;
+use crate::facts::Facts;
+use crate::facts::cluster::AuditedCluster;
 use crate::memory::Notes;
+use crate::memory::deadline::Deadline;
 
 /// Without this limit, a policy that is changed each day would hide a dead DLM for ever.
 const POSTPONED_MAX: SignedDuration = SignedDuration::from_hours(48);
 /// DLM has stopped if it has missed this many hourly runs in a row. Single snapshots fail from time to time.
 const MISSED_IN_A_ROW: i32 = 3;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Deadline {
-    /// The time of the member's last completed snapshot. It stays when the deadline has passed.
-    pub last: Option<Timestamp>,
-    /// When the wait for the next one has begun.
-    from: Timestamp,
-    pub at: Timestamp,
-    /// Since when it doesn't run, because the member has no volume or another finding says why DLM takes no snapshots.
-    paused_at: Option<Timestamp>,
-    /// Whether an audit has seen it pass.
-    pub is_passed: bool,
-    /// Whether an audit has seen that the hourly snapshots have stopped.
-    pub has_stopped: bool,
-}
-
-impl Deadline {
-    fn new(last: Option<Timestamp>, from: Timestamp) -> Self {
-        Self { last, from, at: from + NEXT_RUN_WITHIN, paused_at: None, is_passed: false, has_stopped: false }
-    }
-
-    /// Whether the member lacks a snapshot, even if the deadline doesn't run.
-    pub fn is_late(&self, now: Timestamp) -> bool {
-        self.is_passed || now >= self.at
-    }
-
-    /// Whether a finding says that the member gets no snapshots.
-    pub fn is_reported(&self, now: Timestamp) -> bool {
-        self.is_late(now) || self.has_stopped || self.paused_at.is_some()
-    }
-
-    /// Whether only a change of the policy excuses that the member has no snapshot of this run.
-    pub fn is_postponed_beyond(&self, run: Timestamp) -> bool {
-        self.last.is_some() && self.from < run && !self.is_passed && self.paused_at.is_none()
-    }
-}
-
 /// The deadlines of a cluster's members after this audit.
-pub fn update(context: &Context, cluster: &AuditedCluster, stored: &Notes) -> BTreeMap<MemberKey, Deadline> {
+pub fn update(
+    facts: &Facts,
+    cluster: &AuditedCluster,
+    tracked: &Tracked,
+    stored: &Notes,
+) -> BTreeMap<MemberKey, Deadline> {
     // In an account where nothing was ever set up, no snapshot is due.
-    if context.is_unprepared() {
+    if facts.is_unprepared() {
         return BTreeMap::new();
     }
     let members = chain!(cluster.etcd.volumes.keys(), cluster.health.all_members().map(|member| &member.key));
     let deadlines = members.map(|key| {
         // `accept` ends an incident, so the wait begins anew.
-        let old = stored.deadlines.get(key).filter(|old| Some(old.from) >= context.accepted_at(&cluster.name));
-        let mut deadline = advance(context, cluster, key, old);
-        let latest_due = context.schedules.iter().map(|schedule| schedule.due_run(context.now)).max();
+        let old = stored.deadlines.get(key).filter(|old| Some(old.from) >= facts.accepted_at(&cluster.name));
+        let mut deadline = advance(facts, cluster, tracked, key, old);
+        let latest_due = facts.schedules.iter().map(|schedule| schedule.due_run(facts.now)).max();
         deadline.is_passed |=
-            stored.awaits_snapshots && key.is_main() && deadline.last < latest_due.max(Some(context.due_run));
+            stored.awaits_snapshots && key.is_main() && deadline.last < latest_due.max(Some(facts.due_run));
         (key.clone(), deadline)
     });
     deadlines.collect()
 }
 
-fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Option<&Deadline>) -> Deadline {
-    let Context { account, now, .. } = *context;
+fn advance(
+    facts: &Facts,
+    cluster: &AuditedCluster,
+    tracked: &Tracked,
+    key: &MemberKey,
+    old: Option<&Deadline>,
+) -> Deadline {
+    let Facts { account, now, .. } = *facts;
     let mut completed = cluster.snapshots_of(key).iter().filter(|one| one.state == SnapshotState::Completed);
     let last = completed.clone().next().map(|one| one.started);
     let last_by_dlm = completed.find(|one| one.tags.contains_key(DLM_POLICY)).map(|one| one.started);
@@ -90,7 +66,7 @@ fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Op
         (Some(old), Some(at)) if old.last < last => Deadline::new(last, at.max(old.from)),
         _ => {
             let created = account.policy().map(|policy| policy.created);
-            let times = [last, volume_since, created, context.accepted_at(&cluster.name)];
+            let times = [last, volume_since, created, facts.accepted_at(&cluster.name)];
             let from = times.into_iter().flatten().max().unwrap_or(now);
             // A deletion of the last snapshot postpones nothing.
             Deadline::new(last, old.map_or(from, |old| old.from.min(from)))
@@ -98,7 +74,7 @@ fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Op
     };
 
     let volume = cluster.etcd.volumes.get(key).map(|volumes| volumes[0]);
-    if !volume.is_some_and(|volume| context.is_served(volume)) {
+    if !volume.is_some_and(|volume| facts.is_served(volume)) {
         deadline.paused_at.get_or_insert(now);
     } else if let Some(paused_at) = deadline.paused_at.take() {
         let repaired_at = volume_since.max(account.policy().map(|policy| policy.modified));
@@ -112,10 +88,10 @@ fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Op
     deadline.from = volume_since.filter(|since| *since > deadline.at).unwrap_or(deadline.from).max(deadline.from);
 
     let owed_after = deadline.from.max(volume_since.unwrap_or(deadline.from));
-    let timetable = |kind| cluster.schedules.get(&kind)?.timetable.filter(|_| context.is_meant(cluster, key));
-    let hourly = timetable(ScheduleKind::Hourly).filter(|_| context.settings.hourly.is_some());
-    let daily = if context.is_dlm_stopped {
-        Some(Timetable::without_excuse(context.daily))
+    let timetable = |kind| tracked.schedules.get(&kind)?.timetable.filter(|_| facts.is_meant(cluster, key));
+    let hourly = timetable(ScheduleKind::Hourly).filter(|_| facts.settings.hourly.is_some());
+    let daily = if facts.is_dlm_stopped {
+        Some(Timetable::without_excuse(facts.daily))
     } else {
         timetable(ScheduleKind::Daily)
     };
@@ -129,7 +105,7 @@ fn advance(context: &Context, cluster: &AuditedCluster, key: &MemberKey, old: Op
     if deadline.paused_at.is_none() {
         deadline.is_passed = now >= deadline.at;
         deadline.has_stopped |= hourly.is_some_and(|hourly| {
-            let first_missed = hourly.first_due_after(owed_after.max(last_run(cluster, key).unwrap_or(owed_after)));
+            let first_missed = hourly.first_due_after(owed_after.max(last_run(tracked, key).unwrap_or(owed_after)));
             hourly.due_run(now) >= Some(first_missed + hourly.schedule.interval() * (MISSED_IN_A_ROW - 1))
         });
     }
@@ -144,8 +120,8 @@ fn owed_run(daily: &Timetable, hourly: Option<&Timetable>, after: Timestamp) -> 
 }
 
 /// The last run in which DLM has taken a snapshot of a member, even if that is pending, lacks its tags, or is gone.
-fn last_run(cluster: &AuditedCluster, key: &MemberKey) -> Option<Timestamp> {
-    let existing = cluster.schedules.values().filter_map(|observed| observed.taken.get(key)?.last().copied());
-    let promised = cluster.ledger.runs().filter(|(.., run)| run.snapshots.values().any(|member| member == key));
+fn last_run(tracked: &Tracked, key: &MemberKey) -> Option<Timestamp> {
+    let existing = tracked.schedules.values().filter_map(|observed| observed.taken.get(key)?.last().copied());
+    let promised = tracked.ledger.runs().filter(|(.., run)| run.snapshots.values().any(|member| member == key));
     chain!(existing, promised.map(|(_, at, _)| at)).max()
 }

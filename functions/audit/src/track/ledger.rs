@@ -1,21 +1,20 @@
-//! Brings a cluster's ledger up to date, and counts its runs for the findings, the table and the calendar.
+//! Brings a cluster's ledger up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::ops::RangeInclusive;
 
+use etcd_backup_core::cluster::Snapshot;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, owner};
-use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::{ScheduleKind, SnapshotSchedule};
-use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey};
+use etcd_backup_core::ids::{ClusterName, MemberKey};
 use etcd_backup_core::ledger::{Book, Ledger, Sighting, Taken, Terms};
 use etcd_backup_core::runs::Timetable;
 use etcd_backup_core::settings::Settings;
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
+use crate::facts::Facts;
+use crate::facts::cluster::AuditedCluster;
 
 /// What an audit knows of a schedule, beside its book.
 #[derive(Debug)]
@@ -27,16 +26,12 @@ pub struct Observed {
 }
 
 /// The ledger after this audit. Without a stored one, it begins with the snapshots that exist.
-pub fn update(
-    context: &Context,
-    cluster: &AuditedCluster,
-    stored: &Ledger,
-) -> (Ledger, BTreeMap<ScheduleKind, Observed>) {
-    let Context { account, settings, now, .. } = *context;
+pub fn update(facts: &Facts, cluster: &AuditedCluster, stored: &Ledger) -> (Ledger, BTreeMap<ScheduleKind, Observed>) {
+    let Facts { account, settings, now, .. } = *facts;
     let mut ledger = stored.clone();
     ledger.expire(now, cluster.deleted_at());
     // Those runs were about a Kubernetes cluster that a person has given up.
-    ledger.forget_missed(context.accepted_at(&cluster.name).unwrap_or_default());
+    ledger.forget_missed(facts.accepted_at(&cluster.name).unwrap_or_default());
     if account.dlm_failure.is_none() {
         ledger.policy = account.policy().map(|policy| policy.id.clone());
     }
@@ -46,7 +41,7 @@ pub fn update(
         let old = ledger.books.remove(&kind);
         let in_policy = account.policy().and_then(|policy| policy.timetable(&wanted));
         let remembered = old.as_ref().map(|book| Timetable::without_excuse(book.schedule(kind)));
-        let terms = terms(context, &wanted, old.as_ref().map(|book| book.terms));
+        let terms = terms(facts, &wanted, old.as_ref().map(|book| book.terms));
         let (Some(terms), Some(timetable)) = (terms, in_policy.or(remembered)) else { continue };
         let mut book = old.unwrap_or_else(|| Book::new(terms, &timetable));
         // DLM may have applied either since the last audit.
@@ -56,21 +51,21 @@ pub fn update(
             account.dlm_failure.is_some() && terms.age.is_none() && kept.lower(Terms::of(&wanted)) != kept;
         book.terms = terms;
 
-        let sightings = sightings(context, cluster, &timetable.schedule, ledger.policy.as_ref());
+        let sightings = sightings(facts, cluster, &timetable.schedule, ledger.policy.as_ref());
         let own = sightings.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
         let timetable = timetable.with_snapshots(own);
         if account.absences_failure.is_none() && !may_keep_less {
-            book.note_gone(|id| context.snapshot(id).map(|snapshot| snapshot.state), now);
+            book.note_gone(|id| facts.snapshot(id).map(|snapshot| snapshot.state), now);
         }
         let mut taken = book.add(&sightings, kept, &timetable, now);
 
         // For an earlier time, DLM has since deleted snapshots to make room for later ones.
-        let later = cluster.volumes().flat_map(|volume| context.taken_of(&volume.id));
+        let later = cluster.volumes().flat_map(|volume| facts.taken_of(&volume.id));
         let newest = later.filter(|one| one.started > now && timetable.schedule.has_taken(one)).map(|one| one.started);
         let since = newest.max().map_or(now, |at| timetable.schedule.next_run(at)) - kept.window;
         let owing = match in_policy {
             _ if account.dlm_failure.is_some() || account.other_policy().is_some() => None,
-            _ if context.is_dlm_stopped && remembered.is_some() => Some(Timetable::without_excuse(timetable.schedule)),
+            _ if facts.is_dlm_stopped && remembered.is_some() => Some(Timetable::without_excuse(timetable.schedule)),
             in_policy => in_policy.and(Some(timetable)),
         };
         for (run, is_owed) in owing.iter().flat_map(|owing| book.runs_to_judge(owing, since, now)).collect_vec() {
@@ -79,7 +74,7 @@ pub fn update(
                     || !is_owed && book.has_run_just_before(run, member);
                 let had_volume = cluster.volume_since(member).is_some_and(|since| since < run);
                 let is_proven = || proven_periods(&timetable.schedule, &sightings, member).any(|it| it.contains(&run));
-                if !is_taken && context.is_meant(cluster, member) && (is_owed && had_volume || is_proven()) {
+                if !is_taken && facts.is_meant(cluster, member) && (is_owed && had_volume || is_proven()) {
                     book.note_lack(run, member, kept);
                 }
             }
@@ -98,14 +93,14 @@ pub fn update(
 }
 
 /// The ledger of a cluster that isn't audited. Its promises stay while it has volumes, as far as DLM keeps them.
-pub fn carry_over(context: &Context, name: &ClusterName, stored: &Ledger) -> Ledger {
-    let Context { account, settings, now, .. } = *context;
+pub fn carry_over(facts: &Facts, name: &ClusterName, stored: &Ledger) -> Ledger {
+    let Facts { account, settings, now, .. } = *facts;
     let exists = account.volumes.iter().any(|volume| owner(&volume.tags).is_some_and(|(cluster, _)| cluster == *name));
     let mut ledger = if exists || account.may_miss_clusters() { stored.clone() } else { Ledger::default() };
     ledger.expire(now, account.records.get(name).and_then(|records| records.deleted_at()));
     for wanted in wanted_schedules(settings) {
         if let Some(mut book) = ledger.books.remove(&wanted.kind())
-            && let Some(terms) = terms(context, &wanted, Some(book.terms))
+            && let Some(terms) = terms(facts, &wanted, Some(book.terms))
         {
             book.terms = terms.lower(book.terms);
             ledger.books.insert(wanted.kind(), book);
@@ -123,8 +118,8 @@ fn wanted_schedules(settings: &Settings) -> [SnapshotSchedule; 2] {
 ///
 /// In a managed policy, new ones only count when the settings have them too. So neither a change that waits for consent
 /// nor somebody's edit of the policy shrinks a promise.
-fn terms(context: &Context, wanted: &SnapshotSchedule, old: Option<Terms>) -> Option<Terms> {
-    let Some(policy) = context.account.policy() else { return old };
+fn terms(facts: &Facts, wanted: &SnapshotSchedule, old: Option<Terms>) -> Option<Terms> {
+    let Some(policy) = facts.account.policy() else { return old };
     let actual = policy.terms(wanted);
     let is_agreed = actual.map_or(wanted.retain_count == 0, |terms| terms.age.is_some() || terms == Terms::of(wanted));
     if is_agreed || !policy.is_adopted() { actual } else { old.or(actual) }
@@ -132,31 +127,30 @@ fn terms(context: &Context, wanted: &SnapshotSchedule, old: Option<Terms>) -> Op
 
 /// The snapshots that count for the runs of a schedule. `present` is the id of our policy.
 fn sightings<'a>(
-    context: &'a Context,
+    facts: &'a Facts,
     cluster: &'a AuditedCluster,
     schedule: &SnapshotSchedule,
     present: Option<&String>,
 ) -> Vec<Sighting<'a>> {
-    let account = context.account;
+    let account = facts.account;
     let members = BTreeSet::from_iter(chain!(cluster.etcd.volumes.keys(), cluster.etcd.snapshots.keys()));
     let mut sightings = Vec::new();
     for member in members {
         let volumes = cluster.etcd.volumes.get(member).into_iter().flatten();
-        let of_volumes = volumes.flat_map(|volume| context.taken_of(&volume.id));
+        let of_volumes = volumes.flat_map(|volume| facts.taken_of(&volume.id));
         let all = chain!(cluster.snapshots_of(member), of_volumes).copied().unique_by(|one| &one.id);
-        let all = all.filter(|one| one.started <= context.now && Some(one.started) > cluster.deleted_at());
+        let all = all.filter(|one| one.started <= facts.now && Some(one.started) > cluster.deleted_at());
         let (own, others): (Vec<_>, Vec<_>) =
             all.filter(|one| schedule.has_taken(one)).partition(|one| one.schedule() == Some(schedule.name));
         // A snapshot of another schedule stands in for ours if DLM has merged the two.
         let own_runs = BTreeSet::from_iter(own.iter().map(|one| schedule.latest_run(one.started)));
-        let stands_in =
-            |one: &&Snapshot| context.is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
+        let stands_in = |one: &&Snapshot| facts.is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
         for snapshot in chain!(own, others.into_iter().filter(stands_in)) {
             let Some((policy, name)) = snapshot.tags.get(DLM_POLICY).zip(snapshot.schedule()) else { continue };
             let is_of_present_policy = Some(policy) == present;
             let is_before_ours = account.policy().is_none_or(|ours| snapshot.started < ours.created);
             let stays = if is_of_present_policy {
-                let is_due = schedule.due_run(context.now) >= schedule.latest_run(snapshot.started);
+                let is_due = schedule.due_run(facts.now) >= schedule.latest_run(snapshot.started);
                 name == schedule.name
                     || is_due && account.policy().is_some_and(|it| it.keeps_as_long(name, schedule.name))
             } else if is_before_ours && account.dlm_failure.is_none() {
@@ -165,7 +159,7 @@ fn sightings<'a>(
             } else {
                 continue;
             };
-            let can_be_promised = stays && snapshot.is_usable() && context.belongs_to(snapshot, &cluster.name, member);
+            let can_be_promised = stays && snapshot.is_usable() && facts.belongs_to(snapshot, &cluster.name, member);
             sightings.push(Sighting { snapshot, member, is_of_present_policy, can_be_promised });
         }
     }
@@ -187,72 +181,4 @@ fn proven_periods(
         let on_time = times.into_iter().sorted().rev().take_while(|time| schedule.is_on_time(*time));
         on_time.minmax().into_option().map(|(first, last)| first..=last)
     })
-}
-
-/// The scheduled times of the runs whose snapshots DLM should still have.
-///
-/// A run that wasn't due, such as one before the deployment, is in neither set.
-#[derive(Debug, Default)]
-pub struct Runs {
-    pub taken: BTreeSet<Timestamp>,
-    pub missing: BTreeSet<Timestamp>,
-}
-
-impl Runs {
-    /// The runs of a schedule for a member. The snapshots of its earlier volumes count too.
-    pub fn of_member(cluster: &AuditedCluster, kind: ScheduleKind, key: &MemberKey) -> Self {
-        let (Some(book), Some(observed)) = (cluster.ledger.books.get(&kind), cluster.schedules.get(&kind)) else {
-            return Self::default();
-        };
-        let taken = observed.taken.get(key).cloned().unwrap_or_default();
-        let due = book.runs.iter().filter(|(_, run)| run.missed.contains(key) || run.snapshots.values().contains(key));
-        let missing = due.map(|(at, _)| *at).filter(|at| !taken.contains(at)).collect();
-        Self { taken, missing }.newest(book)
-    }
-
-    /// The daily runs of a cluster. One is missing if most members of `main` lack its snapshot.
-    pub fn of_main(cluster: &AuditedCluster) -> Self {
-        let Some(book) = cluster.ledger.books.get(&ScheduleKind::Daily) else { return Self::default() };
-        let members = cluster.health.members(&MAIN.into());
-        let all = members.iter().map(|member| Self::of_member(cluster, ScheduleKind::Daily, &member.key));
-        let (taken, missing): (Vec<_>, Vec<_>) = all.map(|runs| (runs.taken, runs.missing)).unzip();
-        let lacking = missing.into_iter().flatten().counts();
-        let missing = BTreeSet::from_iter(lacking.keys().copied().filter(|run| is_quorum(lacking[run], members.len())));
-        Self { taken: taken.into_iter().flatten().filter(|run| !missing.contains(run)).collect(), missing }.newest(book)
-    }
-
-    /// While a run is under way, its snapshots exist beside those of the oldest one.
-    fn newest(self, book: &Book) -> Self {
-        let room = if book.terms.age.is_some() { usize::MAX } else { book.terms.count as usize };
-        Self { taken: self.taken.into_iter().rev().take(room.saturating_sub(self.missing.len())).collect(), ..self }
-    }
-
-    /// Each run that DLM has missed, with each member that it has missed.
-    pub fn missed_by<'a>(
-        cluster: &'a AuditedCluster,
-        kind: ScheduleKind,
-    ) -> impl Iterator<Item = (Timestamp, &'a MemberKey)> {
-        let runs = cluster.ledger.runs().filter(move |(of, ..)| *of == kind);
-        runs.flat_map(|(_, at, run)| run.missed.iter().map(move |member| (at, member)))
-    }
-
-    pub fn due(&self) -> usize {
-        self.taken.len() + self.missing.len()
-    }
-}
-
-/// Whether over a quarter of what a schedule keeps is missing. Single snapshots fail from time to time, and a warning for
-/// each would teach people to ignore it. Test: `retention_wrong`.
-pub fn lacks_too_many(missing: usize, count: i32) -> bool {
-    missing * 4 > count as usize
-}
-
-impl fmt::Display for Runs {
-    /// `11/14`, or `-` if no run was due yet.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.due() {
-            0 => f.write_str("-"),
-            due => write!(f, "{}/{due}", self.taken.len()),
-        }
-    }
 }

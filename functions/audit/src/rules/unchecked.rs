@@ -11,13 +11,13 @@ use etcd_backup_core::state_store::{self, BackupStore, StateStoreWarning};
 use itertools::Itertools;
 use jiff::Timestamp;
 
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::deadline::Deadline;
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::deadline::Deadline;
 use crate::rules::Results;
 use crate::rules::state_store::active_stores;
-use crate::sight;
-use crate::verdict::Verdict;
+use crate::rules::verdict::Verdict;
+use crate::track::Context;
+use crate::track::sources;
 
 /// How many clusters a sentence names.
 const NAMED_MAX: usize = 10;
@@ -47,11 +47,11 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<String> {
 }
 
 pub fn of_account(context: &Context) -> Vec<String> {
-    let Context { account, shell, .. } = *context;
+    let (account, shell) = (context.account, context.shell);
     let policy = account.dlm_failure.iter().map(|error| format!("The DLM policy was not checked, because {error}"));
     let absences = account.absences_failure.iter().map(|error| format!("Deletions were not checked, because {error}"));
     let audit = account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
-    let lists = sight::failures_of_lists(context);
+    let lists = sources::failures_of_lists(context);
     let lists = lists.map(|(what, _, error)| format!("What depends on {what} was not checked, because {error}"));
     lists
         .chain(policy)
@@ -80,7 +80,7 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
     if let Some(Err(error)) = context.account.control_planes.get(name) {
         doubts.push(format!("{name}, control-plane nodes and untagged volumes: not checked, because {error}"));
     }
-    let overdue = sight::overdue_checks(context, cluster);
+    let overdue = sources::overdue_checks(context, cluster);
     doubts.extend(overdue.map(|why| format!("{name}, newest backups: not checked. {why}")));
     match health.state() {
         state @ ClusterState::Unknown(_) => doubts.push(format!("{name}: {}", state.text())),
@@ -100,7 +100,7 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
 /// Whether a doubt is due to a call that has failed.
 pub fn has_failed_call(context: &Context) -> bool {
     let account = context.account;
-    sight::failures_of_lists(context).next().is_some()
+    sources::failures_of_lists(context).next().is_some()
         || account.dlm_failure.is_some()
         || account.absences_failure.is_some()
         || account.channel.read_failure.is_some()
@@ -123,8 +123,10 @@ fn awaited_backup(context: &Context, cluster: &AuditedCluster) -> Option<String>
         deadline.is_postponed_beyond(run) && cluster.volume_since(key).is_some_and(|since| since <= run)
     };
     let has_changed = context.account.policy()?.modified + context.daily.interval() > run;
-    (has_changed && cluster.schedules.contains_key(&ScheduleKind::Daily) && cluster.deadlines.iter().any(is_excused))
-        .then(|| format!("{name} has no snapshot since {}, perhaps because the DLM policy has changed.", utc(run)))
+    (has_changed
+        && context.tracked(cluster).schedules.contains_key(&ScheduleKind::Daily)
+        && context.tracked(cluster).deadlines.iter().any(is_excused))
+    .then(|| format!("{name} has no snapshot since {}, perhaps because the DLM policy has changed.", utc(run)))
 }
 
 /// A note if a member's volume is detached, or is new and not known to have data. Both are usual for some minutes.
@@ -142,7 +144,7 @@ fn doubt_of_member(cluster: &AuditedCluster, member: &Member) -> Option<String> 
 
 /// Sentences about what is left out on purpose, or can't hide a critical finding.
 pub fn notes(context: &Context) -> Vec<String> {
-    let Context { account, settings, .. } = *context;
+    let (account, settings) = (context.account, context.settings);
     let mut notes = Vec::new();
     if settings.state_stores.is_empty() {
         notes.push(state_store::Unchecked::StateStore.to_string());

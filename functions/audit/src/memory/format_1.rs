@@ -11,10 +11,11 @@ use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use crate::cause::{Cause, FindingKey};
-use crate::changes::{End, Incident, Sent};
-use crate::finding::{Kind, Severity};
-use crate::memory::{Notes, Subject};
+use crate::memory::Notes;
+use crate::memory::history::{End, Incident, Sent};
+use crate::model::Subject;
+use crate::model::cause::{Cause, FindingKey};
+use crate::model::finding::{Kind, Severity};
 
 #[derive(Deserialize)]
 pub struct Alerts {

@@ -1,7 +1,9 @@
-//! Sorts the resources of the account for the rules, and updates the ledgers and the deadlines.
+//! The account and its clusters as they are now, computed once.
+
+pub mod cluster;
+mod data;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::mem;
 use std::sync::Arc;
 
 use etcd_backup_aws::dlm::Orphan;
@@ -15,9 +17,8 @@ use etcd_backup_core::state::VolumeFault;
 use itertools::Itertools;
 use jiff::Timestamp;
 
-use crate::account::Account;
-use crate::cluster::AuditedCluster;
-use crate::{deadline, runs};
+use crate::facts::cluster::AuditedCluster;
+use crate::read::account::Account;
 
 /// The member for which a restore finds a snapshot.
 #[derive(Debug)]
@@ -43,9 +44,9 @@ fn address_of_tags(snapshot: &Snapshot) -> usize {
     Arc::as_ptr(&snapshot.tags).addr()
 }
 
-/// Everything that the rules need.
+/// What an audit has read, sorted for the rules.
 #[derive(Debug)]
-pub struct Context<'a> {
+pub struct Facts<'a> {
     pub settings: &'a Settings,
     /// Makes the commands in findings.
     pub shell: &'a Shell,
@@ -79,7 +80,7 @@ pub struct Context<'a> {
     pub is_dlm_stopped: bool,
 }
 
-impl<'a> Context<'a> {
+impl<'a> Facts<'a> {
     pub fn new(settings: &'a Settings, shell: &'a Shell, now: Timestamp, account: &'a Account) -> Self {
         let (off, on): (BTreeMap<_, _>, _) = account.clusters(now).into_iter().partition(|(_, one)| one.is_off());
         let (clusters, deleted) = on
@@ -98,7 +99,7 @@ impl<'a> Context<'a> {
         let recorded = ledgers.flat_map(|(name, ledger)| ledger.promised(now).map(move |(id, _)| (id, name)));
         let distinct = account.snapshots.iter().unique_by(|one| address_of_tags(one));
         let members = distinct.filter_map(|one| Some((address_of_tags(one), TaggedMember::of(&one.tags)?)));
-        let mut context = Self {
+        Self {
             settings,
             shell,
             now,
@@ -117,20 +118,6 @@ impl<'a> Context<'a> {
             members: members.collect(),
             recorded: recorded.collect(),
             is_dlm_stopped: account.is_dlm_stopped(),
-        };
-        context.update_notes();
-        context
-    }
-
-    /// Gives each cluster its ledger and its deadlines.
-    fn update_notes(&mut self) {
-        for (name, mut cluster) in mem::take(&mut self.clusters) {
-            let stored = self.account.memory.of(&Some(name.clone()));
-            if self.account.ec2_failure().is_none() {
-                (cluster.ledger, cluster.schedules) = runs::update(self, &cluster, &stored.ledger);
-                cluster.deadlines = deadline::update(self, &cluster, stored);
-            }
-            self.clusters.insert(name, cluster);
         }
     }
 

@@ -20,10 +20,10 @@ use etcd_backup_records::{Records, RecordsError, Remembered};
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::bounded::each;
-use crate::channel::Channel;
 use crate::memory::Memory;
-use crate::replica::Replica;
+use crate::read::bounded::each;
+use crate::read::channel::Channel;
+use crate::read::replica::Replica;
 
 /// A deleted cluster is audited for this time after its last backup or check, so that the finding outlasts a long
 /// weekend. Then the audit gives up on it.

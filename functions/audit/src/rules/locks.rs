@@ -7,9 +7,9 @@ use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use jiff::Timestamp;
 
-use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
-use crate::context::Context;
-use crate::finding::{Finding, Kind};
+use crate::facts::cluster::{AuditedCluster, CHECKED_WITHIN};
+use crate::model::finding::{Finding, Kind};
+use crate::track::Context;
 
 pub fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     context.settings.snapshot_lock?;

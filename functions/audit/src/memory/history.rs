@@ -5,11 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use etcd_backup_core::restore::WEEK;
+use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::cause::{Cause, FindingKey};
-use crate::finding::{Kind, Severity};
+use crate::model::cause::{Cause, FindingKey};
+use crate::model::finding::{Kind, Severity};
 
 /// The schedule in template.yaml.
 pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
@@ -48,6 +50,19 @@ pub struct Incident {
     pub findings: BTreeMap<Kind, FindingKey>,
     /// How it ends, as the last audit has seen it.
     pub end: Option<End>,
+}
+
+/// An incident that has ended.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Past {
+    pub incident: Incident,
+    pub ended_at: Timestamp,
+}
+
+/// The incidents to remember: those that have ended in the last week.
+pub fn past_incidents(stored: &[Past], ended: Option<&Incident>, now: Timestamp) -> Vec<Past> {
+    let ended = ended.map(|incident| Past { incident: incident.clone(), ended_at: now });
+    chain!(stored.iter().cloned(), ended).filter(|past| now < past.ended_at + WEEK).tail(100).collect()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

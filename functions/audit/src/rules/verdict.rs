@@ -11,12 +11,13 @@ use etcd_backup_core::restore::{Check, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
-use crate::cause::Cause;
-use crate::cluster::{AuditedCluster, CHECKED_WITHIN};
-use crate::context::Context;
-use crate::finding::{Finding, Kind, Severity};
-use crate::locks;
-use crate::sight::{Source, is_blind};
+use crate::facts::cluster::{AuditedCluster, CHECKED_WITHIN};
+use crate::model::cause::Cause;
+use crate::model::finding::{Finding, Kind, Severity};
+use crate::model::source::Source;
+use crate::rules::locks;
+use crate::track::Context;
+use crate::track::sources::is_blind;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {

@@ -11,14 +11,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::finding::{Kind, Severity};
-use crate::sight::Source;
+use crate::model::finding::{Kind, Severity};
+use crate::model::source::Source;
 
 /// Tells the findings of one kind apart. A finding with another cause is sent again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// Stands for whichever cause its finding has now. See [`crate::format_1`].
+    /// Stands for whichever cause its finding has now. Only the conversion from format 1 makes it.
     Any,
 
     /// The stack can't read a source.

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::cause::{Cause, FindingKey};
+use crate::model::cause::{Cause, FindingKey};
 
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;

@@ -10,33 +10,19 @@ use itertools::{Itertools, chain};
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use serde::{Deserialize, Serialize};
 
-use crate::cause::FindingKey;
-use crate::changes::Incident;
-use crate::cluster::AuditedCluster;
-use crate::context::Context;
-use crate::memory::Subject;
-use crate::response::Audit;
-use crate::summary::{ClusterSummary, ago};
-use crate::text::{headline, limited, worst_first};
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::history::past_incidents;
+use crate::model::Subject;
+use crate::model::cause::FindingKey;
+use crate::output::response::Audit;
+use crate::output::summary::{ClusterSummary, ago};
+use crate::output::text::{headline, limited, worst_first};
+use crate::track::Context;
 
 /// A message of SNS has room for so many.
 const CLUSTERS_MAX: usize = 150;
 const ITEMS_MAX: usize = 5;
-
-/// An incident that has ended.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Past {
-    incident: Incident,
-    ended_at: Timestamp,
-}
-
-/// The incidents to remember: those that have ended in the last week.
-pub fn past_incidents(stored: &[Past], ended: Option<&Incident>, now: Timestamp) -> Vec<Past> {
-    let ended = ended.map(|incident| Past { incident: incident.clone(), ended_at: now });
-    chain!(stored.iter().cloned(), ended).filter(|past| now < past.ended_at + WEEK).tail(100).collect()
-}
 
 /// The report is due once from each Monday on. So a failed one, or a schedule without Mondays, only delays it.
 pub fn is_due(last: Option<Timestamp>, now: Timestamp) -> bool {
@@ -64,7 +50,8 @@ fn of_cluster(context: &Context, cluster: &AuditedCluster, summary: &ClusterSumm
     let now = context.now;
     let is_of_week = |at: Timestamp| now < at + WEEK;
     let [restorable, _, _, drill, lock] = summary.row(now);
-    let runs = cluster.ledger.runs().filter(|(kind, at, _)| *kind == ScheduleKind::Daily && is_of_week(*at));
+    let runs =
+        context.tracked(cluster).ledger.runs().filter(|(kind, at, _)| *kind == ScheduleKind::Daily && is_of_week(*at));
     let (mut taken, mut due) = (0, 0);
     for (.., run) in runs {
         let is_missed = run.missed.iter().any(MemberKey::is_main);

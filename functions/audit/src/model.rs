@@ -1,0 +1,10 @@
+//! What an audit speaks of: findings, their kinds, causes and keys, and the sources that it reads.
+
+pub mod cause;
+pub mod finding;
+pub mod source;
+
+use etcd_backup_core::ids::ClusterName;
+
+/// A cluster, or `None` for the account.
+pub type Subject = Option<ClusterName>;

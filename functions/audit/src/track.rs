@@ -1,0 +1,79 @@
+//! Brings the notes of earlier audits up to date, because AWS keeps no history. All of this is pure.
+
+mod deadlines;
+mod ledger;
+pub mod runs;
+pub mod sources;
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::ids::{ClusterName, MemberKey};
+use etcd_backup_core::ledger::Ledger;
+
+use self::ledger::Observed;
+use crate::facts::Facts;
+use crate::facts::cluster::AuditedCluster;
+use crate::memory::Notes;
+use crate::memory::deadline::Deadline;
+use crate::model::Subject;
+
+/// Everything that the rules need: the facts, and what follows from them and the stored notes.
+#[derive(Debug)]
+pub struct Context<'a> {
+    facts: Facts<'a>,
+    tracked: BTreeMap<ClusterName, Tracked>,
+}
+
+/// A cluster's ledger, schedules and deadlines after this audit. They are empty without EC2's lists.
+#[derive(Debug, Default)]
+pub struct Tracked {
+    pub ledger: Ledger,
+    pub schedules: BTreeMap<ScheduleKind, Observed>,
+    pub deadlines: BTreeMap<MemberKey, Deadline>,
+}
+
+impl<'a> Deref for Context<'a> {
+    type Target = Facts<'a>;
+
+    fn deref(&self) -> &Facts<'a> {
+        &self.facts
+    }
+}
+
+impl<'a> Context<'a> {
+    pub fn new(facts: Facts<'a>) -> Self {
+        let track = |cluster: &AuditedCluster| {
+            let (stored, mut tracked) = (facts.account.memory.of(&Some(cluster.name.clone())), Tracked::default());
+            if facts.account.ec2_failure().is_none() {
+                (tracked.ledger, tracked.schedules) = ledger::update(&facts, cluster, &stored.ledger);
+                tracked.deadlines = deadlines::update(&facts, cluster, &tracked, stored);
+            }
+            (cluster.name.clone(), tracked)
+        };
+        Self { tracked: facts.clusters.values().map(track).collect(), facts }
+    }
+
+    /// Of one of [`Facts::clusters`].
+    pub fn tracked(&self, cluster: &AuditedCluster) -> &Tracked {
+        &self.tracked[&cluster.name]
+    }
+
+    /// The stored history of a subject, with the ledger and the deadlines of this audit.
+    pub fn notes(&self, subject: &Subject) -> Notes {
+        let stored = self.account.memory.of(subject);
+        let (history, sights) = (stored.history.clone(), sources::update(self, subject));
+        if self.account.ec2_failure().is_some() {
+            return Notes { sights, ..stored.clone() };
+        }
+        if let Some(cluster) = subject.as_ref().and_then(|name| self.clusters.get(name)) {
+            let (ledger, deadlines) = (self.tracked(cluster).ledger.clone(), self.tracked(cluster).deadlines.clone());
+            let has_only_listed = !cluster.only_listed_members().is_empty();
+            let only_listed_since = has_only_listed.then(|| stored.only_listed_since.unwrap_or(self.now));
+            return Notes { history, ledger, deadlines, sights, only_listed_since, ..Notes::default() };
+        }
+        let ledger = subject.as_ref().map(|name| ledger::carry_over(self, name, &stored.ledger));
+        Notes { history, sights, ledger: ledger.unwrap_or_default(), ..Notes::default() }
+    }
+}
