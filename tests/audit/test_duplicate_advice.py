@@ -99,12 +99,14 @@ def test_a_volume_of_events_that_was_replaced_long_ago_is_not_called_blank(aws):
     assert {*choices(audit(aws))} == {old, new}
 
 
-@pytest.mark.parametrize("state", cases(["filled"], ["parked", "blank"]))
+@pytest.mark.parametrize("state", cases(["filled"], ["parked", "blank", "filling"]))
 def test_new_volumes_that_etcd_may_have_filled_are_only_judged_by_a_snapshot(aws, state):
     cluster = small_cluster(aws, control_plane_nodes=3, etcd_clusters=("main", "events"))
     aws.advance(hours=1)
     old, new = put_blank_in_place(aws, cluster)
     for member, id in new.items() if state != "blank" else []:
+        if (state, member) == ("filling", "main/a"):
+            continue
         aws.ec2.volumes[id].image = str(sound_image(member.partition("/")[0], "abc", member[-1]))
     if state == "parked":
         cluster.scale_groups(0)
@@ -115,5 +117,8 @@ def test_new_volumes_that_etcd_may_have_filled_are_only_judged_by_a_snapshot(aws
 
     run_commands(aws, advice, "etcd-backup backup")
     text = aws.command("audit").stdout
-    assert {*choices(text)} == {*old} if state == "blank" else {*new.values()} <= {*choices(text)}
+    if state == "filling":
+        assert "etcd-backup backup" in text and not choices(text)
+    else:
+        assert {*choices(text)} == {*old} if state == "blank" else {*new.values()} <= {*choices(text)}
     assert ("Don't keep" in text) == (state == "blank")

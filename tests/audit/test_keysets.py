@@ -5,7 +5,7 @@ import json
 import pytest
 
 from harness.images import put_on, replaced_image
-from harness.restore_helpers import apply, ask, changes, plan
+from harness.restore_helpers import apply, ask, calls_of, changes, plan
 from harness.stack import STORE, Stack, down
 
 NAME = "k8s.mycompany.tld"
@@ -103,3 +103,36 @@ def test_a_marker_is_no_key(aws):
     write(aws, cluster, ".keep", b"")
     delete(aws, cluster, CA)
     assert "has no private keys" in aws.invoke("audit", {"alert": False})["text"]
+
+
+@pytest.mark.slow
+def test_a_keyset_that_goes_after_the_plan_stops_the_restore(aws):
+    cluster = Stack(aws).add_cluster()
+    cluster.back_up()
+    write(aws, cluster, "service-account/keyset.yaml")
+    planned = plan(aws, cluster)
+    delete(aws, cluster, CA)
+    stopped = aws.invoke("restore", planned["next_event"])
+    assert "kubernetes-ca" in stopped["text"] and not calls_of(aws, "TerminateInstances")
+    write(aws, cluster, CA)
+    assert apply(aws, planned)["stage"] == "done"
+
+
+@pytest.mark.slow
+def test_other_advice_waits_and_a_keyset_that_returns_is_no_news(aws):
+    stack, cluster = without_ca(aws)
+    write(aws, cluster, "apiserver-aggregator-ca/keyset.yaml")
+    stack.run(minutes=15)
+    delete(aws, cluster, "service-account/keyset.yaml")
+    assert stack.run(minutes=30) == [CRITICAL]
+    write(aws, cluster, CA)
+    assert stack.run(minutes=30) == []
+    cluster.lose_volumes("events/a")
+    assert "First solve state_store_unsafe" in aws.invoke("audit", {"alert": False})["text"]
+
+
+@pytest.mark.slow
+def test_this_computer_can_accept_for_itself(aws):
+    without_ca(aws)
+    assert aws.command("accept", NAME, "--yes", "--local", "--state", STORE).returncode == 0
+    assert aws.command("restore", NAME, "--yes", "--local", "--state", STORE).returncode == 0

@@ -62,3 +62,14 @@ def test_a_failed_lock_is_tried_again(aws, code, status):
     fault.count = 0
     aws.calls.clear()
     assert long_locks_after(aws, minutes=1) == [] and long_locks_after(aws, hours=1) == [last]
+
+
+@pytest.mark.slow
+def test_the_last_message_says_why_there_is_no_lock(aws):
+    stack, last = deleted_cluster(aws)
+    stack.run(minutes=30)
+    aws.fail("ec2", "LockSnapshot", count=99, code="UnauthorizedOperation", status=403)
+    aws.advance(days=4)
+    stack.run(minutes=45)
+    [message] = [one["message"] for one in aws.messages if "never restored" in one["subject"]]
+    assert "ec2:LockSnapshot" in message and f"--snapshot-id {last}" in message

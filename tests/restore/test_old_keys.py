@@ -156,3 +156,11 @@ def test_the_clean_up_reads_no_old_backup(aws, tmp_path):
         aws.invoke("restore", SCHEDULED_EVENT)
         reads.append(len({call.parameters["SnapshotId"] for call in calls_of(aws, "ListSnapshotBlocks")}))
     assert max(reads[3:]) <= max(reads[:3]), reads
+
+
+@pytest.mark.slow
+def test_prune_asks_the_stack_for_the_keys_if_no_state_store_is_named(aws):
+    cluster, [root] = rebuilt_and_restored(aws)
+    delete_old_backups(aws, cluster)
+    assert aws.command("prune", NAME, "--yes", environment={"KOPS_STATE_STORE": None}).returncode == 0
+    assert len(snapshots_of(aws, root)) == 1

@@ -216,3 +216,13 @@ def test_an_etcd_that_may_have_been_emptied_while_older_backups_cannot_be_read(a
     cluster.back_up()
     cluster.lose_volumes()
     assert "emptied" in held(aws)["held_because"]
+
+
+@pytest.mark.slow
+def test_one_unreadable_snapshot_of_a_run_holds_nothing_up(aws):
+    cluster = small_cluster(aws, control_plane_nodes=3)
+    aws.advance(days=1)
+    denial = aws.fail("ebs", "ListSnapshotBlocks", count=99, code="AccessDeniedException", status=403)
+    denial.parameters = {"SnapshotId": cluster.back_up()["main/a"]}
+    cluster.lose_volumes()
+    assert "held_because" not in plan(aws, cluster)

@@ -3,6 +3,7 @@
 //! It always runs here, with the person's own credentials, so that no function needs the right to delete a backup of etcd.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use clap::Args;
 use etcd_backup_aws::ec2;
@@ -17,6 +18,7 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, Event, Status};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::ClusterState;
+use etcd_backup_core::state_store::Keys;
 use itertools::Itertools;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde_json::{Value, json};
@@ -158,6 +160,13 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
         }
         promised => promised.ok().flatten().unwrap_or_default(),
     };
+    if shell.state.is_none() {
+        catalog.state_store.keys = match of_stack.record("keys_written_at") {
+            Ok(Some(written_at)) => Keys::Listed { sets: BTreeSet::new(), written_at },
+            Err(why) if counts => Keys::Unlisted(AwsError::permanent("asking the stack for the keys", why.to_string())),
+            _ => Keys::NoStateStore,
+        };
+    }
     let leftovers = Leftovers::read(&catalog, &etcd_backup_aws::locks::all(&client.aws).await?).await?;
     let chosen = if request.is_deleted {
         Ok(None)

@@ -336,7 +336,7 @@ fn has_no_backup(account: &mut Account) {
 fn add_backup_store(account: &mut Account, files: BTreeSet<String>) -> &mut StateStore {
     let store = account.state_stores.entry("k8s".into()).or_default();
     store.backup_stores.push(BackupStore {
-        last_written_at: None,
+        future_written_at: None,
         is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),

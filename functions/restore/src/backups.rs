@@ -107,6 +107,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         backups: newest.map(|backup| listed(backup, backups, &locks)).collect(),
         accepted: accepted.map(|accepted| json!(accepted).to_string()),
         promised: Some(json!(promised.map_err(ToString::to_string)).to_string()),
+        keys_written_at: Some(json!(catalog.state_store.keys.written_at().map_err(ToString::to_string)).to_string()),
         keysets: Some(json!(keysets.map_err(|error| error.to_string())).to_string()),
         text,
     })
@@ -293,6 +294,7 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
         accepted: None,
         promised: None,
         keysets: None,
+        keys_written_at: None,
         text,
     })
 }

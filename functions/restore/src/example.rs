@@ -126,7 +126,7 @@ pub fn cluster(etcd_clusters: &[&str]) -> Inventory {
     store.found_in = vec![location.clone()];
     store.spec = Some(spec(etcd_clusters, &MEMBERS));
     store.backup_stores.extend(etcd_clusters.iter().map(|etcd| BackupStore {
-        last_written_at: None,
+        future_written_at: None,
         is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: (*etcd).into(),

@@ -1,10 +1,10 @@
 //! Remembers the keysets that the state store has of a cluster, so that the loss of one is noticed.
 
 use etcd_backup_backups::Catalog;
-use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Keysets, Record, Restore};
-use etcd_backup_core::state_store::Keys;
+use etcd_backup_core::restore::{Keysets, Plan, Problem, Record, Restore, Warning};
+use etcd_backup_core::state_store::{Keys, StateStoreError};
 use jiff::Timestamp;
 
 use crate::context::Context;
@@ -23,4 +23,23 @@ pub async fn note(context: Context<'_>, cluster: &ClusterName, expected: &Keyset
     if let Err(error) = context.records.change_keysets(cluster, change).await {
         tracing::warn!(%cluster, %error, "new keysets aren't remembered");
     }
+}
+
+/// Fails if a keyset is gone that the plan hasn't named. Nobody has agreed to replace the nodes without it.
+pub async fn check_as_planned(
+    context: Context<'_>,
+    plan: &Plan,
+    volumes: &[Volume],
+    keys: &Keys,
+) -> Result<(), Problem> {
+    let (records, cluster) = (context.records, plan.cluster());
+    let (stored, (restores, accepted)) =
+        tokio::try_join!(records.keysets(cluster), records.restores_and_accepted(cluster))?;
+    let mut expected = stored.still_expected(&restores, accepted.as_ref(), &Cluster::find(cluster, volumes, []));
+    for warning in &plan.warnings {
+        if let Warning::KeysetsMissing(named) = warning {
+            expected.folders.retain(|folder| !named.0.contains(folder));
+        }
+    }
+    expected.missing(keys).map_or(Ok(()), |missing| Err(StateStoreError::KeysetsMissing(missing).into()))
 }

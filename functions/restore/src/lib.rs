@@ -190,7 +190,7 @@ pub async fn copy_accepted(
     Ok(Records::new(aws, settings).set_accepted(cluster, of_stack).await?)
 }
 
-/// Replaces the keysets in the records of the command by those of a stack.
+/// Copies a stack's keysets to the records of the command, unless those have changed later.
 ///
 /// # Errors
 ///
@@ -201,7 +201,8 @@ pub async fn copy_keysets(
     cluster: &ClusterName,
     of_stack: &Keysets,
 ) -> Result<(), Error> {
-    Ok(Records::new(aws, settings).change_keysets(cluster, |_| of_stack.clone()).await?)
+    let later = |own: Keysets| if own.noted_at > of_stack.noted_at { own } else { of_stack.clone() };
+    Ok(Records::new(aws, settings).change_keysets(cluster, later).await?)
 }
 
 async fn check(context: Context<'_>, event: &Event) -> Result<CheckStatus, Problem> {

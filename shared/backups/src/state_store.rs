@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use etcd_backup_aws::{Aws, s3};
+use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::cluster::tags::ETCD_CLUSTERS;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, EtcdClusterName};
+use etcd_backup_core::ids::{ClusterName, EtcdClusterName, time_of_kops_backup};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
     BACKUP, BACKUP_DATA, BACKUPS, BackupStore, CREATED, Keys, LostFiles, S3Prefix, SPEC, Spec, StateStore,
@@ -216,13 +217,19 @@ async fn read_backup_store(
     let backup_interval = spec.and_then(|spec| spec.etcd_cluster(&etcd_cluster)?.backup_interval());
     let cluster = cluster.clone();
     let is_spec_invalid = false;
+    let latest = Timestamp::now() + CLOCK_SKEW_MAX;
+    let is_future = |path: &str| path.strip_suffix(BACKUP).and_then(time_of_kops_backup) > Some(latest);
     let store = BackupStore {
         cluster,
         etcd_cluster,
         location,
         files,
         created_at,
-        last_written_at: listed.values().filter_map(|file| file.written_at).max(),
+        future_written_at: listed
+            .iter()
+            .filter(|(path, _)| is_future(path))
+            .filter_map(|(_, file)| file.written_at)
+            .max(),
         is_spec_invalid,
         backup_interval,
         expirations,

@@ -29,7 +29,7 @@ pub use self::daily_run::{DailyRun, LongLock, WEEK};
 pub use self::event::{Action, Event};
 pub use self::hold::Hold;
 pub use self::idle::IdleEnd;
-pub use self::keysets::{Keysets, MissingKeysets};
+pub use self::keysets::Keysets;
 pub use self::obstacle::{Duplicate, Obstacle};
 pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement};
 pub use self::problem::{Outdated, Problem};

@@ -15,7 +15,7 @@ pub use self::backup_store::{
 };
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
 pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
-pub use self::keys::{Keys, is_key};
+pub use self::keys::{Keys, MissingKeysets, is_key};
 pub use self::s3_prefix::S3Prefix;
 pub use self::spec::{EtcdClusterSpec, MemberSpec, Spec, minor_version, version};
 pub use self::unchecked::Unchecked;

@@ -10,7 +10,7 @@ use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, 
 use etcd_backup_core::lock::{Lock, Locks};
 use etcd_backup_core::restore::{Check, Problem, Record, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
-use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, StateStore};
+use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, MissingKeysets, StateStore};
 use etcd_backup_records::Remembered;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
@@ -327,6 +327,12 @@ impl<'a> AuditedCluster<'a> {
             |node: &ControlPlaneNode| node.runs_etcd && !node.is_terminating && now < node.launched + BOOTED_WITHIN;
         let booting = self.nodes.iter().filter(|(_, node)| is_booting(node)).map(|(id, _)| id);
         self.health.only_lacks_nodes() && is_quorum(chain!(holders, booting).unique().count(), members.len())
+    }
+
+    /// The keysets that the state store has lost, although it still has others.
+    pub fn missing_keysets(&self) -> Option<MissingKeysets> {
+        let store = Some(&self.state_store).filter(|store| store.found_in.len() == 1 && self.deletion().is_none())?;
+        self.records?.keysets(&self.etcd).missing(&store.keys)
     }
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.

@@ -5,7 +5,6 @@
 use etcd_backup_aws::dlm::AwaitedChange;
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::restore::MissingKeysets;
 use etcd_backup_core::state::VolumeFault;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -88,7 +87,7 @@ pub enum Cause {
     Bucket(String),
     /// The name that records have for a fault of the files.
     Files(String),
-    Keysets(MissingKeysets),
+    Keyset(String),
     NoBucket,
     Overdue,
     ReplicaPolicy,

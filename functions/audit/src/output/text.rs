@@ -79,10 +79,10 @@ pub fn last_alerts(
         let texts = own.iter().map(|(name, incident)| {
             let kinds = list(incident.findings.keys().map(<&str>::from));
             let kinds = if kinds.is_empty() { LOST } else { &kinds };
-            let lock = context.deleted.get(name).and_then(locks::long_lock).unwrap_or_default().replace('\n', " ");
+            let lock = context.deleted.get(name).and_then(|cluster| locks::after_deletion(context, cluster));
             let text =
-                advice!("This is the last message about {kinds} of {name}. {why}{lock} To see which backups are left:");
-            text.command(invocation.shell.etcd_backup("list", name)).to_string().into()
+                advice!("This is the last message about {kinds} of {name}. {why} To see which backups are left:");
+            text.command(invocation.shell.etcd_backup("list", name)).then(lock).to_string().into()
         });
         Some(message(&subject, limited(texts, FINDINGS_MAX, "cluster").collect(), 0, audit, invocation))
     });

@@ -4,7 +4,7 @@
 //! change, because a single member also runs on an old copy. So the advice only rules volumes out.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::Verification;
+use etcd_backup_core::backup::{Reason, Verification};
 use etcd_backup_core::cluster::tags::{REPLACED_BY, is_findable};
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState};
 use etcd_backup_core::format::{list, utc};
@@ -26,7 +26,7 @@ const NEW_FOR: SignedDuration = SignedDuration::from_hours(24);
 /// The other members fill a blank volume within this time after its attachment (an estimate).
 const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
 /// A snapshot without data only shows for this long that its volume is blank.
-const BLANK_FOR: SignedDuration = SignedDuration::from_hours(1);
+const BLANK_FOR: SignedDuration = SignedDuration::from_mins(30);
 
 /// What speaks against a volume, the mildest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -109,8 +109,11 @@ impl<'a> Choice<'a> {
         ];
         let data_at = read.map(|(at, metadata)| metadata.state_at(at));
         let flaw = flaws.into_iter().find_map(|(has, flaw)| has.then_some(flaw));
-        let is_shown =
-            if key.is_main() { read.is_some() } else { late_snapshots(cluster, key, volume).next().is_some() };
+        let is_shown = if key.is_main() {
+            read.is_some() || damage(cluster, key, volume, now).is_some_and(|reason| !reason.is_blank())
+        } else {
+            late_snapshots(cluster, key, volume).next().is_some()
+        };
         let awaits_snapshot = flaw.is_none() && !is_shown && may_be_filled(cluster, key, volume);
         Self { volume, flaw, data_at, awaits_snapshot }
     }
@@ -147,14 +150,29 @@ fn late_snapshots<'a>(
     cluster.snapshots_of(key).iter().copied().filter(move |one| one.volume_id == volume.id && one.started >= since)
 }
 
+/// What is wrong with the newest of those snapshots, if that is recent.
+fn damage<'a>(cluster: &AuditedCluster<'a>, key: &MemberKey, volume: &Volume, now: Timestamp) -> Option<&'a Reason> {
+    let newest = late_snapshots(cluster, key, volume).next().filter(|newest| now < newest.started + BLANK_FOR)?;
+    match cluster.verification_of(newest)? {
+        Verification::Damaged(reason) => Some(reason),
+        _ => None,
+    }
+}
+
 /// Whether kops has created a volume blank while the cluster had data, and nothing shows that etcd has filled it.
 ///
 /// Only the backups of `main` are read. So another volume counts like the one that kops has created with it for `main`.
 fn is_blank(cluster: &AuditedCluster, key: &MemberKey, volume: &Volume, now: Timestamp) -> bool {
     let main = MemberKey::new(MAIN, &key.member);
+    // etcd fills one volume after the other, so a blank snapshot proves nothing once it has filled another one.
+    let is_filling = cluster.etcd.volumes.iter().any(|(key, all)| {
+        let is_good = |one: &Snapshot| matches!(cluster.verification_of(one), Some(Verification::Good(_)));
+        all.iter().any(|one| may_be_filled(cluster, key, one) && late_snapshots(cluster, key, one).any(is_good))
+    });
     let is_shown_blank = |one: &Volume| {
-        let newest = late_snapshots(cluster, &main, one).next().filter(|newest| now < newest.started + BLANK_FOR);
-        matches!(newest.and_then(|newest| cluster.verification_of(newest)), Some(Verification::Damaged(_)))
+        !is_filling
+            && may_be_filled(cluster, &main, one)
+            && damage(cluster, &main, one, now).is_some_and(Reason::is_blank)
     };
     let needs_proof = may_be_filled(cluster, key, volume);
     let is_unfilled = |one: &Volume| {

@@ -87,7 +87,7 @@ impl<'a> Audited<'a> {
                 };
                 lacks_store || used.any(is_silent)
             }
-            Kind::StateStoreUnsafe => lacks_store || lacks_records && matches!(key.cause, Some(Cause::Keysets(_))),
+            Kind::StateStoreUnsafe => lacks_store || lacks_records && matches!(key.cause, Some(Cause::Keyset(_))),
             Kind::NotRestorable if key.cause == Some(Cause::OldData) => {
                 cluster.data.good_at < Some(*since - AGE_ALLOWED)
             }

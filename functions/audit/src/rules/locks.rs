@@ -1,10 +1,11 @@
 //! The rule about snapshot locks, and what other findings say about them.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::TAKEN_TOGETHER;
+use etcd_backup_core::backup::{Backup, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
+use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
 use crate::facts::cluster::{AuditedCluster, CHECKED_WITHIN};
@@ -26,6 +27,22 @@ pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
     Some(format!("\nThe snapshot {} of {} is locked until {}.", backup.id, utc(backup.at), utc(lock.until)))
 }
 
+/// The long lock of a deleted cluster, or why it has none and how to set it.
+pub fn after_deletion(context: &Context, cluster: &AuditedCluster) -> Option<Advice> {
+    if let Some(line) = long_lock(cluster) {
+        return Some(line.trim_start().into());
+    }
+    let why = cluster.records?.daily_run.latest()?.lock_failure.as_ref()?;
+    let last = cluster.backups().into_iter().find(|one| one.id.snapshot().is_some())?;
+    let command = lock_command(context, &last, LockMode::Governance.for_long_lock(cluster.lock(&last))?);
+    Some(advice!("No snapshot has the long lock: {why}\nTo lock the last one yourself:").command(command))
+}
+
+fn lock_command(context: &Context, snapshot: &Backup, mode: LockMode) -> ShellCommand {
+    let lock = context.shell.aws("ec2 lock-snapshot").option("--snapshot-id", &snapshot.id);
+    lock.option("--lock-mode", mode).option("--lock-duration", LONG_LOCK_DAYS)
+}
+
 /// How to keep the last snapshot from this time or before.
 ///
 /// `None` if one of its run has a long lock, or if DLM won't delete it: DLM hasn't taken it, or its volume is gone.
@@ -42,9 +59,8 @@ pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timesta
         return None;
     }
     let mode = LockMode::Governance.for_long_lock(cluster.lock(last))?;
-    let lock = context.shell.aws("ec2 lock-snapshot").option("--snapshot-id", &last.id);
     Some(
         advice!("Until you have decided, keep DLM from deleting the last snapshot from before:")
-            .command(lock.option("--lock-mode", mode).option("--lock-duration", LONG_LOCK_DAYS)),
+            .command(lock_command(context, last, mode)),
     )
 }

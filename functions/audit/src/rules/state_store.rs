@@ -8,7 +8,7 @@ use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
 
 use crate::facts::cluster::AuditedCluster;
-use crate::model::cause::Cause;
+use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::{Finding, Kind};
 use crate::model::source::Source;
 use crate::rules::verdict::{check_again, may_be_emptied};
@@ -40,12 +40,16 @@ pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
         && !advises_upgrade
         && let Some(name) = &finding.cluster
         && let Some(cluster) = context.clusters.get(name)
-        && !cluster.store_problems(context.now).is_empty()
     {
-        finding.next_step = advice!(
-            "First solve state_store_unsafe of {name}, because anything else could empty etcd. Then ask again:"
-        )
-        .command(context.shell.audit(Some(name)));
+        let why = if !cluster.store_problems(context.now).is_empty() {
+            "anything else could empty etcd"
+        } else if cluster.missing_keysets().is_some() {
+            "new control-plane nodes may not boot"
+        } else {
+            return;
+        };
+        finding.next_step = advice!("First solve state_store_unsafe of {name}, because {why}. Then ask again:")
+            .command(context.shell.audit(Some(name)));
     }
 }
 
@@ -65,9 +69,7 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
 }
 
 pub fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let store = &cluster.state_store;
-    let expected = cluster.records.filter(|_| cluster.deletion().is_none())?.keysets(&cluster.etcd);
-    let missing = expected.missing(&store.keys).filter(|_| store.found_in.len() == 1)?;
+    let missing = cluster.missing_keysets()?;
     // `accept` would otherwise be about the cluster's data.
     let is_sound = |check: &Check| check.outcome.is_ok() && may_be_emptied(context, cluster, check).is_none();
     let is_known = cluster.records?.accepted.as_ref().is_none_or(|accepted| !accepted.is_unreadable);
@@ -78,7 +80,8 @@ pub fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Fi
             .command(context.shell.audit(Some(&cluster.name)))
             .then(may_accept.then(|| context.shell.offer_accept(&cluster.name)));
     let finding = Finding::critical(Kind::StateStoreUnsafe, missing.text(), next_step);
-    Some(finding.with_cause(Cause::Keysets(missing)).obstacle_if(true))
+    let key = |name| FindingKey::new(finding.kind, finding.severity, Cause::Keyset(name));
+    Some(Finding { events: missing.0.into_iter().map(key).collect(), ..finding }.obstacle_if(true))
 }
 
 pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {

@@ -19,7 +19,7 @@ use super::alerts::announce;
 use super::{act, step, write};
 use crate::context::Context;
 use crate::inventory::Inventory;
-use crate::obstacles;
+use crate::{keysets, obstacles};
 
 /// How long the lease lasts after each write. If an invocation is killed, the next one resumes within a minute.
 const LEASE: SignedDuration = SignedDuration::from_secs(50);
@@ -288,6 +288,9 @@ async fn decide(context: Context<'_>, restore: &Restore) -> Result<(Step, Invent
     let store = state_store::read(context.aws, context.settings, plan.cluster()).await;
     let store = state_store::of_nodes(context.aws, store).await;
     store.check(|name| plan.etcd_clusters().contains(name), now)?;
+    if gives_up_nodes {
+        keysets::check_as_planned(context, plan, &inventory.volumes, &store.keys).await?;
+    }
     match store.outage() {
         Some(error) if restore.long_outage(now).is_none() => Err(error.clone().into()),
         _ => Ok((step, inventory)),

@@ -1,6 +1,6 @@
 //! Decides whether a plan may be applied although nobody has read it.
 
-use etcd_backup_core::backup::{Backup, BackupWarning, STALE_AFTER, Source, TAKEN_TOGETHER, Verification};
+use etcd_backup_core::backup::{Backup, BackupWarning, Backups, STALE_AFTER, Source, TAKEN_TOGETHER, Verification};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Hold, Plan, Warning};
@@ -17,7 +17,7 @@ const CLOCK_ERROR_ALLOWED: SignedDuration = SignedDuration::from_mins(1);
 
 /// The first reason to hold a plan. Those that only stop the event come last.
 pub fn first(plan: &Plan, situation: &Situation) -> Option<Hold> {
-    let mut of_warnings = plan.warnings.iter().filter_map(|warning| of_warning(plan, warning));
+    let mut of_warnings = plan.warnings.iter().filter_map(|warning| of_warning(plan, warning, &situation.backups));
     of_warnings
         .next()
         .or_else(|| clock_behind(plan, situation))
@@ -27,7 +27,7 @@ pub fn first(plan: &Plan, situation: &Situation) -> Option<Hold> {
 }
 
 /// This names each warning, so that whoever adds one has to decide whether it holds a plan.
-fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
+fn of_warning(plan: &Plan, warning: &Warning, backups: &Backups) -> Option<Hold> {
     match warning {
         Warning::AcceptedUnreadable => Some(Hold::AcceptedUnreadable),
         Warning::AlreadyRestored(..) => Some(Hold::AlreadyRestored),
@@ -36,7 +36,7 @@ fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
         Warning::Untagged(id) => Some(Hold::Untagged(id.clone())),
         Warning::KeysetsMissing(_) => Some(Hold::KeysetsMissing),
         // Whoever names a backup has chosen its data.
-        Warning::Backup(warning) => of_backup_warning(warning).filter(|_| plan.event.backup.is_none()),
+        Warning::Backup(warning) => of_backup_warning(warning, backups).filter(|_| plan.event.backup.is_none()),
         Warning::StateStore(
             // `newer_backups` judges these.
             StateStoreWarning::Unread(_)
@@ -85,10 +85,15 @@ fn of_warning(plan: &Plan, warning: &Warning) -> Option<Hold> {
     }
 }
 
-fn of_backup_warning(warning: &BackupWarning) -> Option<Hold> {
+fn of_backup_warning(warning: &BackupWarning, backups: &Backups) -> Option<Hold> {
     match warning {
         BackupWarning::Doubtful(_) => Some(Hold::Doubtful),
-        BackupWarning::OlderUnreadable(_) => Some(Hold::MayBeEmptied),
+        BackupWarning::OlderUnreadable(_) => {
+            // Another member's snapshot of the same run shows the same data.
+            let has_twin = |one: &Backup| backups.good().any(|(good, _)| good.at.duration_since(one.at).abs() <= TAKEN_TOGETHER);
+            let mut unreadable = backups.all.iter().filter(|one| matches!(backups.known.get(&one.id), Some(Verification::Unreadable(_))));
+            unreadable.any(|one| !has_twin(one)).then_some(Hold::MayBeEmptied)
+        }
         // `newer_backups` and `clock_behind` judge these.
         BackupWarning::PassedOver(..)
         | BackupWarning::FromFuture(_)
@@ -106,7 +111,7 @@ fn of_backup_warning(warning: &BackupWarning) -> Option<Hold> {
 
 /// A backup is ignored because it is from the future, and by AWS's own time too. So it wasn't a node that misdated it.
 fn clock_behind(plan: &Plan, situation: &Situation) -> Option<Hold> {
-    let of_kops = situation.inventory.state_store.backup_store(&MAIN.into()).and_then(|store| store.last_written_at);
+    let of_kops = situation.inventory.state_store.backup_store(&MAIN.into()).and_then(|store| store.future_written_at);
     let ignored =
         situation.backups.all.iter().filter(|one| one.at > plan.backup.at && one.is_from_future(plan.began_at));
     let by_aws = ignored.filter_map(|one| if one.id.snapshot().is_some() { Some(one.at) } else { of_kops }).max()?;

@@ -2,7 +2,7 @@
 
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{DailyRun, Problem, Record};
+use etcd_backup_core::restore::{Action, DailyRun, Event, Problem, Record};
 use etcd_backup_records::Remembered;
 use jiff::{SignedDuration, Timestamp};
 
@@ -36,13 +36,14 @@ pub async fn lock_if_due(
     if !context.records.save(&mut record).await? {
         return Ok(());
     }
+    run.lock_failure = None;
     match Box::pin(locks::lock(context, cluster, last.long_lock.as_ref(), Some(last.reviewed_at), known)).await {
         Ok(Locked::TooEarly(due_at)) => run.lock_again_at = Some(due_at),
         Ok(Locked::Long(lock)) => (run.long_lock, run.is_deletion_handled) = (Some(lock), true),
-        Err(problem)
-            if problem.kind() != ErrorKind::ClusterNotFound && now < last.reviewed_at + DELETION_LOCKED_UNTIL =>
-        {
-            return Err(problem);
+        Err(problem) if problem.kind() != ErrorKind::ClusterNotFound => {
+            run.lock_failure =
+                Some(problem.text(&Event::new(Action::Check, cluster), context.shell).beginning().into());
+            run.is_deletion_handled = now > last.reviewed_at + DELETION_LOCKED_UNTIL;
         }
         Ok(Locked::Done) | Err(_) => run.is_deletion_handled = true,
     }

@@ -26,6 +26,13 @@ pub enum Reason {
     Other(String),
 }
 
+impl Reason {
+    /// Whether a snapshot has no data at all, as opposed to damaged data. Records have these words.
+    pub fn is_blank(&self) -> bool {
+        matches!(self, Self::Other(text) if text.starts_with("The volume is blank"))
+    }
+}
+
 impl From<String> for Reason {
     fn from(stored: String) -> Self {
         let known = STORED.into_iter().find(|(_, name, old_name)| [*name, *old_name].contains(&stored.as_str()));

@@ -6,11 +6,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{Record, Restore};
-use crate::advice::{Advice, advice};
 use crate::backup::Accepted;
 use crate::cluster::Cluster;
-use crate::format::{sanitize, short_list};
-use crate::state_store::Keys;
+use crate::state_store::{Keys, MissingKeysets};
 
 /// kops has about 15. The record must stay small whatever the state store has.
 const FOLDERS_MAX: usize = 200;
@@ -48,24 +46,6 @@ impl Keysets {
         let Keys::Listed { sets, written_at: Some(_) } = keys else { return None };
         let missing = Vec::from_iter(self.folders.difference(sets).cloned());
         (!missing.is_empty()).then_some(MissingKeysets(missing))
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct MissingKeysets(pub Vec<String>);
-
-impl MissingKeysets {
-    pub fn names(&self) -> String {
-        short_list(self.0.iter().map(|name| sanitize(name)), 10)
-    }
-
-    /// What is wrong, and how to repair it.
-    pub fn text(&self) -> Advice {
-        advice!(
-            "These keysets are gone from pki/private in the state store, so new control-plane nodes may not boot: {}. \
-             Bring their files back from the bucket's versions, or from a replica.",
-            self.names()
-        )
     }
 }
 

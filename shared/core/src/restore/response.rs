@@ -193,6 +193,9 @@ pub struct BackupList<T> {
     /// The JSON of a `Result<Keysets, String>`, for a plan that the command makes itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keysets: Option<String>,
+    /// The JSON of a `Result<Option<Timestamp>, String>`, for a `prune` that wasn't told of the state store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_written_at: Option<String>,
     /// The same for a person to read.
     pub text: String,
 }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::event::Event;
-use super::keysets::MissingKeysets;
 use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, NoReplay, Unusable};
@@ -17,7 +16,7 @@ use crate::error::AwsError;
 use crate::format::{Truncated, list, reported, sanitize, to_the_second, utc};
 use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};
-use crate::state_store::StateStoreWarning;
+use crate::state_store::{MissingKeysets, StateStoreWarning};
 
 /// Something that people should know. [`Warning::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

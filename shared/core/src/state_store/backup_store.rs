@@ -44,8 +44,8 @@ pub struct BackupStore {
     pub files: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,
-    /// When S3 got its latest file.
-    pub last_written_at: Option<Timestamp>,
+    /// When S3 got the latest of the backups whose name is in the future.
+    pub future_written_at: Option<Timestamp>,
     /// Whether [`SPEC`] was read, and has no spec.
     pub is_spec_invalid: bool,
     /// The time between two backups, if kops's spec names it.
@@ -337,7 +337,7 @@ mod tests {
             SPEC,
         ];
         BackupStore {
-            last_written_at: None,
+            future_written_at: None,
             is_spec_invalid: false,
             cluster: "k8s.mycompany.tld".into(),
             etcd_cluster: "main".into(),

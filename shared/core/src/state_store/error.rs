@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_store::{BACKUPS, BackupStoreProblem};
 use super::deletion::LostFiles;
+use super::keys::MissingKeysets;
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::error::AwsError;
@@ -24,6 +25,8 @@ pub enum StateStoreError {
     FilesArchived(ArchivedFiles),
     BackupStore(Box<BackupStoreProblem>),
     EtcdNotStarted,
+    /// They have gone since the plan was made.
+    KeysetsMissing(MissingKeysets),
 }
 
 impl StateStoreError {
@@ -63,6 +66,7 @@ impl StateStoreError {
                 lost.next_step()
             ),
             Self::BackupStore(problem) => Advice::from(problem.message()).and(problem.next_step(shell)),
+            Self::KeysetsMissing(missing) => missing.text().and("If kops no longer uses them, make a new plan."),
             Self::EtcdNotStarted => advice!(
                 "kops has just created {cluster}, and its first start of etcd would empty the restored data. Wait \
                  until etcd has started, and try again:"

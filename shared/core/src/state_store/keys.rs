@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
+use crate::advice::{Advice, advice};
 use crate::error::AwsError;
+use crate::format::{sanitize, short_list};
 
 #[derive(Clone, Debug, Default)]
 pub enum Keys {
@@ -31,6 +34,25 @@ impl Keys {
             Self::Unlisted(error) => Err(error),
             Self::Listed { written_at, .. } => Ok(*written_at),
         }
+    }
+}
+
+/// The folders that once had a key, and have none now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingKeysets(pub Vec<String>);
+
+impl MissingKeysets {
+    pub fn names(&self) -> String {
+        short_list(self.0.iter().map(|name| sanitize(name)), 10)
+    }
+
+    /// What is wrong, and how to repair it.
+    pub fn text(&self) -> Advice {
+        advice!(
+            "These keysets are gone from pki/private in the state store, so new control-plane nodes may not boot: {}. \
+             Bring their files back from the bucket's versions, or from a replica.",
+            self.names()
+        )
     }
 }
 

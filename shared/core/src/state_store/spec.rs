@@ -23,7 +23,7 @@ pub struct Spec {
     /// kops adds these tags to all that it creates.
     #[serde(default, deserialize_with = "labels")]
     pub cloud_labels: Tags,
-    #[serde(default, deserialize_with = "or_default")]
+    #[serde(default, deserialize_with = "items")]
     subnets: Vec<SubnetSpec>,
     #[serde(default, deserialize_with = "or_default")]
     encryption_config: bool,
@@ -37,7 +37,7 @@ pub struct EtcdClusterSpec {
     /// For example `main`.
     pub name: EtcdClusterName,
     pub version: Option<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "items")]
     pub etcd_members: Vec<MemberSpec>,
     backups: Option<BackupsSpec>,
     manager: Option<ManagerSpec>,
@@ -93,7 +93,7 @@ struct BackupsSpec {
 #[serde(rename_all = "camelCase", default)]
 struct ManagerSpec {
     backup_interval: Option<String>,
-    #[serde(deserialize_with = "or_default")]
+    #[serde(deserialize_with = "items")]
     env: Vec<Variable>,
 }
 
@@ -109,6 +109,10 @@ struct Variable {
 /// For kops, an empty value is an absent one.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(value: D) -> Result<T, D::Error> {
     Option::deserialize(value).map(Option::unwrap_or_default)
+}
+
+fn items<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Vec<T>, D::Error> {
+    or_default(value).map(|items: Vec<Option<T>>| items.into_iter().flatten().collect())
 }
 
 fn non_empty<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
@@ -261,7 +265,7 @@ spec:
     fn an_empty_value_is_an_absent_one() {
         for (right, empty) in [
             ("  other:", "  cloudLabels:\n  subnets: null\n  encryptionConfig: ~\n  kubeAPIServer:\n  other:"),
-            ("  other:", "  cloudLabels: {team: }\n  subnets: [{zone: ''}]\n  other:"),
+            ("  other:", "  cloudLabels: {team: }\n  subnets: [~, {zone: ''}]\n  other:"),
             ("{env: [", "{env: , other: ["),
             ("{env: [", "{env: [{name: A, value: }, "),
             ("encryptedVolume: true", "encryptedVolume: , volumeSize: , kmsKeyId: ''"),
