@@ -326,6 +326,7 @@ Resources:
           - {id: CKV_AWS_173, comment: No setting is secret.}
     Properties:
       FunctionName: etcd-backup-audit
+      MemorySize: 512
       Description: Checks that every etcd cluster has recent, complete backups, and alerts if not
       Events:
         Daily:

@@ -1,7 +1,9 @@
 """Faults begin, end and return at random while the stack's schedules run, beside each other and beside warnings.
 
 Each fault must page within 30 minutes of when the audit can see it, and only once. RESOLVED must never come while one
-lasts, and must come after the last one. No cluster without a fault may page. Calls are denied, and answers get lost.
+lasts, and must come after the last one. No cluster without a fault may page.
+
+Sources fail, the table refuses writes, schedules fire twice, and clusters are parked, also two at a time. Answers get lost.
 
 SEEDS=20 .venv/bin/python -m pytest -n 2 tests/audit/test_random_alerts.py
 """
@@ -25,7 +27,12 @@ pytestmark = pytest.mark.slow
 
 AUDITS = 70
 PAGED_WITHIN = timedelta(minutes=30)
-OUTAGES = ["dlm *", "s3 *", "ec2 DescribeInstances", "dynamodb Scan"]
+VOLUMES, SNAPSHOTS, GROUPS = "ec2 DescribeVolumes", "ec2 DescribeSnapshots", "autoscaling *"
+STORE_DOWN, RECORDS, WRITES, TWICE = "s3 *", "dynamodb Scan", "dynamodb PutItem", "twice"
+TROUBLES = [VOLUMES, SNAPSHOTS, GROUPS, STORE_DOWN, RECORDS, WRITES, TWICE, "dlm *", "ec2 DescribeInstances"]
+TROUBLES += ["ec2 DescribeLockedSnapshots"]
+# Without both, a lost cluster can't be told from a deletion that was accepted.
+GROUPS_AND_RECORDS = "both"
 LOST_ANSWERS = ["sns Publish", "dynamodb PutItem", "dynamodb GetItem"]
 
 
@@ -39,8 +46,8 @@ class Fault:
     words: str
     begin: Callable[[], object]
     mend: Callable[[], object]
-    # The audit can't see it during an outage of these services.
-    needs: tuple[str, ...] = ()
+    # The audit can't see it during these troubles.
+    needs: tuple[str, ...] = (VOLUMES,)
     # How long the audit can't see it.
     hidden_for: timedelta = timedelta()
     # Since when the audit can see it. None unless it lasts.
@@ -52,6 +59,12 @@ class Fault:
     # If it returns before this, two audits haven't lacked it yet.
     forgotten_at: datetime = datetime.min
     times: int = 0
+    # Whether an audit that could write has paged.
+    is_recorded: bool = False
+
+    @property
+    def needs_nodes(self):
+        return self.kind not in ("volume_not_targeted", "state_store_unsafe")
 
     def is_told_by(self, message):
         heading = f"CRITICAL  {self.cluster.name}  {self.kind}\n"
@@ -86,7 +99,15 @@ def of_member(aws, cluster, member):
             aws.boto("ec2").terminate_instances(InstanceIds=[node])
             aws.advance(minutes=3)
 
-        yield Fault(cluster, parts, "volume_missing", member, lambda: cluster.lose_volumes(member), replace)
+        yield Fault(
+            cluster,
+            parts,
+            "volume_missing",
+            member,
+            lambda: cluster.lose_volumes(member),
+            replace,
+            (VOLUMES, SNAPSHOTS),
+        )
 
 
 def of_cluster(aws, stack, cluster):
@@ -98,7 +119,7 @@ def of_cluster(aws, stack, cluster):
         "private keys",
         lambda: s3.delete_object(**keys),
         lambda: s3.put_object(**keys, Body=b"secret"),
-        needs=("s3",),
+        needs=(STORE_DOWN,),
     )
 
     def stop():
@@ -114,7 +135,7 @@ def of_cluster(aws, stack, cluster):
         "main",
         stop,
         lambda: stack.working.append(cluster),
-        needs=("s3",),
+        needs=(STORE_DOWN, VOLUMES),
         hidden_for=timedelta(minutes=45),
     )
 
@@ -135,8 +156,17 @@ def of_cluster(aws, stack, cluster):
         "no etcd volumes",
         cluster.lose_volumes,
         lambda: aws.restore({"cluster": cluster.name}),
+        needs=(VOLUMES, GROUPS_AND_RECORDS),
     )
-    yield Fault(cluster, everything, "not_restorable", "empty", empty, restore_earlier, needs=("s3", "dynamodb"))
+    yield Fault(
+        cluster,
+        everything,
+        "not_restorable",
+        "empty",
+        empty,
+        restore_earlier,
+        needs=(STORE_DOWN, RECORDS, VOLUMES, SNAPSHOTS),
+    )
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "3"))))
@@ -152,14 +182,29 @@ def test_each_fault_pages_once_and_resolved_is_true(aws, seed):
     # These two warnings stand all the time. The first has the kind of a fault.
     aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Suspended"})
     aws.settings["RETAIN_COUNT"] = "7"
-    lasting, paged, log, most_at_once = [], set(), [], 0
+    lasting, paged, log, most_at_once, parked = [], set(), [], 0, []
 
     def may_begin(fault):
         others = [one for one in lasting if one.cluster is fault.cluster]
-        return aws.now >= fault.forgotten_at and not any(one.parts & fault.parts for one in others)
+        is_possible = fault.cluster not in parked or not fault.needs_nodes
+        return is_possible and aws.now >= fault.forgotten_at and not any(one.parts & fault.parts for one in others)
+
+    def park_or_start(cluster, may_park):
+        if cluster in parked:
+            parked.remove(cluster)
+        elif may_park and not any(one.cluster is cluster and one.needs_nodes for one in lasting):
+            parked.append(cluster)
+        else:
+            return
+        cluster.scale_groups(int(cluster not in parked))
+        aws.advance(minutes=3)
+        log.append(f"{aws.now:%R} {cluster.name} is {'parked' if cluster in parked else 'started'}")
 
     for audit in range(AUDITS + 8):
-        for fault in [one for one in lasting if one.pages and (audit >= AUDITS or chance.random() < 0.35)]:
+        for cluster in (large, small):
+            if trouble.random() < (0.3 if cluster in parked else 0.05) or audit >= AUDITS:
+                park_or_start(cluster, audit < AUDITS)
+        for fault in [one for one in lasting if one.is_recorded and (audit >= AUDITS or chance.random() < 0.35)]:
             fault.mend()
             lasting.remove(fault)
             fault.forgotten_at = aws.now + timedelta(minutes=45)
@@ -167,33 +212,45 @@ def test_each_fault_pages_once_and_resolved_is_true(aws, seed):
         if audit < AUDITS - 6 and chance.random() < 0.5 and may_begin(fault := chance.choice(faults)):
             fault.begin()
             fault.visible_at, fault.pages, fault.times = aws.now + fault.hidden_for, [], fault.times + 1
-            fault.unseen_audits, fault.pages_max = 0, 1
+            fault.unseen_audits, fault.pages_max, fault.is_recorded = 0, 1, False
             lasting.append(fault)
             log.append(f"{aws.now:%R} {fault.kind} {fault.words} of {fault.cluster.name}")
         most_at_once = max(most_at_once, len(lasting))
 
-        has_outage = chance.random() < 0.15 and audit < AUDITS
-        service, operation = trouble.choice(OUTAGES).split() if has_outage else ("no outage", "*")
-        lost = aws.fail(*trouble.choice(LOST_ANSWERS).split(), drop_answer=True)
-        outage, earlier = aws.fail(service, operation, count=10**6, code="AccessDenied", status=403), len(aws.messages)
+        has_trouble = chance.random() < 0.25 and audit < AUDITS
+        troubles = {*trouble.sample(TROUBLES, trouble.choice([1, 2]))} if has_trouble else set()
+        outages = [
+            aws.fail(*call.split(), count=10**6, code="AccessDenied", status=403) for call in sorted(troubles - {TWICE})
+        ]
+        lost, earlier = aws.fail(*trouble.choice(LOST_ANSWERS).split(), drop_answer=True), len(aws.messages)
         try:
-            stack.run(minutes=15, only=("audit",) if has_outage else ("restore", "audit"))
+            stack.run(minutes=15, only=("audit",) if outages else ("restore", "audit"))
+            if TWICE in troubles:
+                aws.invoke("audit", {"alert": "changes"})
         finally:
-            outage.count = lost.count = 0
+            for failure in [*outages, lost]:
+                failure.count = 0
+        troubles |= {GROUPS_AND_RECORDS} if troubles >= {GROUPS, RECORDS} else set()
+        for fault in faults:
+            if WRITES in troubles and fault not in lasting and aws.now < fault.forgotten_at + timedelta(minutes=15):
+                fault.forgotten_at += timedelta(minutes=15)
         messages = aws.messages[earlier:]
-        log += [f"{aws.now:%R} {service}", *(message["subject"] for message in messages)]
+        log += [f"{aws.now:%R} {sorted(troubles)}", *(message["subject"] for message in messages)]
         resolved = {name for one in messages for name in re.findall(r"of (\S+) is resolved", one["message"])}
         paged -= resolved
         told = {name for one in messages for name in re.findall(r"^CRITICAL  (\S+)", one["message"], re.MULTILINE)}
         assert told <= {fault.cluster.name for fault in lasting}, "\n".join([*log, stack.text])
         for fault in lasting:
-            fault.unseen_audits = fault.unseen_audits + 1 if service in fault.needs else 0
+            is_unseen = not troubles.isdisjoint(fault.needs)
+            fault.unseen_audits = fault.unseen_audits + 1 if is_unseen else fault.unseen_audits * (WRITES in troubles)
+            fault.pages_max += WRITES in troubles
             if fault.pages and fault.unseen_audits == 2:
                 fault.pages_max += 1
-            if service in fault.needs and not fault.pages:
+            if is_unseen and not fault.pages:
                 fault.visible_at = max(fault.visible_at, aws.now)
             if any(map(fault.is_told_by, messages)):
-                assert metric(aws, "NewFindingsCritical")[-1] > 0
+                assert any(metric(aws, "NewFindingsCritical")[-1 - (TWICE in troubles) :])
+                fault.is_recorded |= WRITES not in troubles
                 fault.pages.append(aws.now)
                 paged.add(fault.cluster.name)
             is_due = aws.now.replace(second=0, microsecond=0) + timedelta(

@@ -57,9 +57,11 @@ def test_a_mark_that_all_snapshots_have_is_left_out_and_the_last_steps_add_the_o
 
 
 def test_without_a_spec_the_old_tags_are_kept_and_named(aws):
-    done = apply(aws, plan(aws, marked_cluster(aws, has_spec=False)))
-    dropped, kept = sorted(done["warnings"], key=lambda warning: "team" in warning)
+    planned = plan(aws, marked_cluster(aws, has_spec=False))
+    done = apply(aws, planned)
+    [dropped], [kept] = planned["warnings"], [step for step in planned["next_steps"] if "these tags" in step]
     assert "label, maid_status, state" in dropped and "team" in kept and "etcd-backup" not in kept
+    assert kept in done["next_steps"]
     assert tags_of(aws, done)[0].keys() & {"team", "label", *MARK} == {"team"}
 
 

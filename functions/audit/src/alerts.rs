@@ -1,8 +1,8 @@
-//! Sends the alerts. [`crate::memory::history`] decides what is news.
+//! Sends the alerts. [`News`] decides what is news.
 //!
 //! The messages are published before the records are saved. So one may come twice, but is never lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::sns::Alert;
@@ -10,21 +10,21 @@ use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_core::restore::Record;
 use etcd_backup_records::{REPORT, Records, RecordsError};
-use itertools::{Itertools, chain};
+use itertools::Itertools;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::facts::Facts;
-use crate::memory::history::{Evidence, Incident, past_incidents};
+use crate::memory::history::AUDITED_EVERY;
 use crate::model::Subject;
 use crate::model::cause::FindingKey;
 use crate::model::finding::{Finding, Severity};
 use crate::output::response::Audit;
 use crate::output::text;
+use crate::output::unchecked;
 use crate::output::weekly;
-use crate::rules::evidence::Audited;
-use crate::rules::unchecked;
+use crate::rules::news::News;
 use crate::rules::{self, Results};
 use crate::track::Context;
 
@@ -53,6 +53,14 @@ impl TryFrom<Value> for Mode {
     }
 }
 
+/// What an audit with [`Mode::Changes`] has done.
+#[derive(Clone, Copy)]
+pub struct Told {
+    /// The number of new critical findings that it has sent.
+    pub critical: usize,
+    pub is_remembered: bool,
+}
+
 pub struct Sender<'a> {
     pub aws: &'a Aws,
     pub context: &'a Context<'a>,
@@ -61,12 +69,12 @@ pub struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// With [`Mode::Changes`], returns the number of new critical findings that it has sent.
+    /// Sends what the mode asks for.
     ///
     /// # Errors
     ///
     /// If a message can't be published. The next audit then sends it.
-    pub async fn send(&self, mode: Mode, audit: &mut Audit) -> Result<Option<usize>, Error> {
+    pub async fn send(&self, mode: Mode, audit: &mut Audit) -> Result<Option<Told>, Error> {
         let Facts { account, now, .. } = **self.context;
         let mut sent = match mode {
             Mode::Nothing => return Ok(None),
@@ -85,7 +93,8 @@ impl Sender<'_> {
 
     async fn send_all(&self, audit: &mut Audit) -> Result<(), AwsError> {
         let context = self.context;
-        let listed = audit.findings.iter().filter(|finding| !self.is_told_once(finding)).cloned().collect_vec();
+        let listed = self.results.symptoms.iter().filter(|finding| self.is_listed(finding)).cloned().collect_vec();
+        let listed = rules::joined(&listed, &self.results.verdicts);
         // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
         if !listed.is_empty() || unchecked::has_failed_call(context) {
             self.publish(text::alert(audit, &listed, self.invocation), audit).await?;
@@ -108,60 +117,42 @@ impl Sender<'_> {
         Records::new(self.aws, self.context.settings)
     }
 
-    /// Whether the daily list leaves out a warning about the past, which nobody can change. It is sent when it is news.
-    fn is_told_once(&self, finding: &Finding) -> bool {
-        is_from_aws(&self.invocation.event)
-            && finding.severity == Severity::Warning
-            && !finding.events.is_empty()
-            && self.context.account.memory.has_ledger(&finding.cluster)
+    /// Whether the list of all findings has one.
+    fn is_listed(&self, finding: &Finding) -> bool {
+        let (memory, now) = (&self.context.account.memory, self.context.now);
+        let history = &memory.of(&finding.cluster).history;
+        let have_audits_stopped = memory.of(&None).last_audit_at.is_none_or(|at| now > at + AUDITED_EVERY * 2);
+        !is_from_aws(&self.invocation.event)
+            || match finding.severity {
+                // Nobody can change the past, so a warning about it is only sent when it is news.
+                Severity::Warning => finding.events.is_empty() || !memory.has_ledger(&finding.cluster),
+                Severity::Critical => {
+                    have_audits_stopped || finding.keys().iter().any(|key| history.is_confirmed(key, now))
+                }
+            }
     }
 
     /// If a record can't be read or saved, no later audit could confirm a finding. It is then sent at once.
-    async fn send_changes(&self, audit: &mut Audit) -> Result<usize, AwsError> {
-        let Self { context, results, .. } = *self;
+    async fn send_changes(&self, audit: &mut Audit) -> Result<Told, AwsError> {
+        let context = self.context;
         if let Some(error) = &context.account.memory_failure {
-            return self.send_unconfirmed(|_, _| true, error, audit).await;
+            return Ok(Told {
+                critical: self.send_unconfirmed(|_, _| true, error, audit).await?,
+                is_remembered: false,
+            });
         }
-        let memory = &context.account.memory;
-        let symptoms = results.symptoms.iter().into_group_map_by(|finding| &finding.cluster);
-        let audited = context.clusters.keys().cloned().map(Some);
-        let lost = memory.lost_incidents();
-        let known = chain!(symptoms.keys().copied(), memory.all().map(|(subject, _)| subject), &lost).cloned();
-        let (mut all, mut new, mut unconfirmed, mut ended) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), Vec::new());
-        for subject in BTreeSet::from_iter(chain!(audited, known)) {
-            let own = symptoms.get(&subject).map_or(&[][..], Vec::as_slice);
-            let evidence = Audited::new(context, results, subject.as_ref(), own);
-            let mut notes = context.notes(&subject);
-            if lost.contains(&subject) {
-                notes.history.incident = Some(Incident::new(context.now));
-            }
-            let changes = notes.history.add(&evidence);
-            let past = &memory.of(&subject).past_incidents;
-            notes.past_incidents = past_incidents(past, changes.ended.as_ref(), context.now);
-            ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
-            new.insert(subject.clone(), changes.new);
-            unconfirmed.insert(subject.clone(), notes.history.unsent(evidence.found()));
-            all.insert(subject, notes);
-        }
-        let open = all.iter().filter(|(_, notes)| notes.history.incident.is_some());
-        let with_incident = open.filter_map(|(subject, _)| subject.clone()).collect();
-        let of_account = all.entry(None).or_default();
-        of_account.with_incident = with_incident;
-        of_account.first_audit_at = memory.of(&None).first_audit_at.or(Some(context.now));
-        let own_topic_since = memory.of(&None).own_topic_since.unwrap_or(context.now);
-        of_account.own_topic_since = context.settings.has_own_topic.then_some(own_topic_since);
+        let News { notes, new, unconfirmed, ended } = News::new(context, self.results);
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit).await?;
-        for alert in text::last_alerts(self.context, audit, &ended, self.invocation) {
+        for alert in text::last_alerts(context, audit, &ended, self.invocation) {
             self.publish(alert, audit).await?;
         }
-        let failures = BTreeMap::from_iter(memory.save(self.records(), all).await);
+        let failures = BTreeMap::from_iter(context.account.memory.save(self.records(), notes).await);
         if let Some(error) = failures.values().next() {
             let is_unsaved =
                 |subject: &_, key: &_| failures.contains_key(subject) && unconfirmed[subject].contains(key);
             critical += self.send_unconfirmed(is_unsaved, error, audit).await?;
         }
-        Ok(critical)
+        Ok(Told { critical, is_remembered: failures.is_empty() })
     }
 
     async fn send_unconfirmed(

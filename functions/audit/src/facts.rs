@@ -4,11 +4,9 @@ pub mod cluster;
 mod data;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 
 use etcd_backup_aws::dlm::Orphan;
-use etcd_backup_core::cluster::tags::{Membership, Tags, cluster_of, owner};
-use etcd_backup_core::cluster::{Snapshot, Volume};
+use etcd_backup_core::cluster::{ResourceTags, Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, MemberKey, SnapshotId, VolumeId};
 use etcd_backup_core::settings::Settings;
@@ -18,30 +16,11 @@ use itertools::Itertools;
 use jiff::Timestamp;
 
 use crate::facts::cluster::AuditedCluster;
+use crate::model::source::Source::Records;
 use crate::read::account::Account;
 
-/// The member for which a restore finds a snapshot.
-#[derive(Debug)]
-struct TaggedMember {
-    cluster: ClusterName,
-    key: MemberKey,
-    /// Whether the snapshot's `Name` is that of another member.
-    is_contradicted: bool,
-}
-
-impl TaggedMember {
-    fn of(tags: &Tags) -> Option<Self> {
-        let Membership { cluster, key, .. } = Membership::of(tags)?.ok()?;
-        Some(Self { is_contradicted: contradicts(tags, &cluster, &key), cluster, key })
-    }
-}
-
-fn contradicts(tags: &Tags, cluster: &ClusterName, key: &MemberKey) -> bool {
-    owner(tags).is_some_and(|owner| (&owner.0, &owner.1) != (cluster, key))
-}
-
-fn address_of_tags(snapshot: &Snapshot) -> usize {
-    Arc::as_ptr(&snapshot.tags).addr()
+fn contradicts(tags: &ResourceTags, cluster: &ClusterName, key: &MemberKey) -> bool {
+    tags.owner().is_some_and(|owner| (&owner.0, &owner.1) != (cluster, key))
 }
 
 /// What an audit has read, sorted for the rules.
@@ -72,8 +51,6 @@ pub struct Facts<'a> {
     taken: HashMap<&'a VolumeId, Vec<&'a Snapshot>>,
     snapshots: HashMap<&'a SnapshotId, &'a Snapshot>,
     volumes: HashMap<&'a VolumeId, &'a Volume>,
-    /// What the tags of snapshots say, by their address. The snapshots of a volume share them.
-    members: HashMap<usize, TaggedMember>,
     /// The cluster whose stored ledger has a snapshot.
     recorded: HashMap<&'a SnapshotId, &'a ClusterName>,
     /// See [`Account::is_dlm_stopped`].
@@ -97,8 +74,6 @@ impl<'a> Facts<'a> {
         let daily = actual(&settings.daily).unwrap_or(settings.daily);
         let ledgers = account.memory.all().filter_map(|(name, notes)| Some((name.as_ref()?, &notes.ledger)));
         let recorded = ledgers.flat_map(|(name, ledger)| ledger.promised(now).map(move |(id, _)| (id, name)));
-        let distinct = account.snapshots.iter().unique_by(|one| address_of_tags(one));
-        let members = distinct.filter_map(|one| Some((address_of_tags(one), TaggedMember::of(&one.tags)?)));
         Self {
             settings,
             shell,
@@ -110,12 +85,11 @@ impl<'a> Facts<'a> {
             clusters,
             deleted,
             off: off.into_keys().collect(),
-            expired_orphans: expired.filter_map(|(one, _)| cluster_of(&one.tags)).counts(),
+            expired_orphans: expired.filter_map(|(one, _)| one.tags.cluster()).counts(),
             orphans: orphans.into_iter().into_group_map_by(|(snapshot, _)| &snapshot.volume_id),
             taken: taken.into_group_map_by(|snapshot| &snapshot.volume_id),
             snapshots: account.snapshots.iter().map(|snapshot| (&snapshot.id, snapshot)).collect(),
             volumes,
-            members: members.collect(),
             recorded: recorded.collect(),
             is_dlm_stopped: account.is_dlm_stopped(),
         }
@@ -125,22 +99,24 @@ impl<'a> Facts<'a> {
         self.snapshots.get(id).copied()
     }
 
-    /// Whether a restore finds a snapshot by its tags.
-    pub fn is_found(&self, snapshot: &Snapshot) -> bool {
-        self.members.contains_key(&address_of_tags(snapshot))
-    }
-
-    /// Whether the tags of a snapshot make it a backup of this member.
-    pub fn counts_for(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
-        self.members.get(&address_of_tags(snapshot)).is_some_and(|tag| tag.cluster == *cluster && tag.key == *key)
-    }
-
     /// Whether it counts for this member, and neither its name, its volume nor another ledger contradicts that.
     pub fn belongs_to(&self, snapshot: &Snapshot, cluster: &ClusterName, key: &MemberKey) -> bool {
-        self.counts_for(snapshot, cluster, key)
-            && !self.members[&address_of_tags(snapshot)].is_contradicted
+        snapshot.counts_for(cluster, key)
+            && !contradicts(&snapshot.tags, cluster, key)
             && self.volumes.get(&snapshot.volume_id).is_none_or(|volume| !contradicts(&volume.tags, cluster, key))
             && self.recorded.get(&snapshot.id).is_none_or(|other| *other == cluster)
+    }
+
+    /// Whether a volume is detached, and its member has another one. `volume_duplicated` reports it.
+    ///
+    /// Nobody may be told to correct its tags, because a node or kops could then take it for the volume in use.
+    /// Tests: `with_a_stack`, `test_the_printed_command_for_a_duplicate`.
+    pub fn is_detached_duplicate(&self, volume: &Volume) -> bool {
+        volume.attachment.is_none()
+            && volume.tags.owner().is_some_and(|(name, key)| {
+                let volumes = self.clusters.get(&name).and_then(|cluster| cluster.etcd.volumes.get(&key));
+                volumes.is_some_and(|all| all.len() > 1)
+            })
     }
 
     /// Whether our policy is meant for a member. Before its adoption, it may be for other volumes.
@@ -164,17 +140,22 @@ impl<'a> Facts<'a> {
     /// Its blank volumes would page as a loss. This ends when a check reads its first backup, or with DLM's daily run.
     /// Test: `test_a_name_that_is_used_again_after_months_causes_no_alert`.
     pub fn is_name_reused(&self, cluster: &AuditedCluster) -> bool {
-        let Some(created_at) = cluster.etcd.created_blank_at().filter(|at| *at > self.due_run) else {
-            return false;
+        let Some(created_at) = cluster.etcd.created_blank_at() else { return false };
+        let Some(last_before) = cluster.backups.iter().find(|backup| backup.at < created_at) else { return false };
+        let store = &cluster.state_store;
+        let is_new = if self.account.has(Records) {
+            created_at > self.due_run
+                && store.failure.is_none()
+                && cluster.records.is_none_or(|records| records.accepted.is_none())
+                && last_before.is_from_before_name_reuse(&cluster.etcd, store)
+        } else {
+            // A person may have accepted a deletion, unless the keys show that there was none.
+            !store.keys.written_at().is_ok_and(|at| at.is_some_and(|at| at <= last_before.at))
         };
-        let last_before = cluster.backups().into_iter().find(|backup| backup.at < created_at);
         // Without a stack, no check accepts it, and nobody is paged.
-        !self.settings.is_local()
-            && self.account.records_failure.is_none()
-            && cluster.state_store.failure.is_none()
-            && cluster.records.is_none_or(|records| records.accepted.is_none())
+        is_new
+            && !self.settings.is_local()
             && cluster.health.all_members().all(|member| member.has_data() || member.fault == Some(VolumeFault::Blank))
-            && last_before.is_some_and(|last| last.is_from_before_name_reuse(&cluster.etcd, &cluster.state_store))
     }
 
     /// When a person has accepted a change of a cluster, unless a restore has chosen its data since.

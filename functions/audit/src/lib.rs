@@ -94,11 +94,12 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     // With `now`, the audit isn't about the present, so it sends no alert and writes no metrics.
     if event.now.is_none() {
         let sender = alerts::Sender { aws: &aws, context: &context, results: &results, invocation: &invocation };
-        let newly_sent = sender.send(event.alert, &mut audit).await?;
+        let told = sender.send(event.alert, &mut audit).await?;
+        let newly_sent = told.map(|told| told.critical);
         // Only CloudWatch reads these lines. They come last, so that the alarm NoAudit notices alerts that keep failing.
         // So that alarm also tells of an audit that is blind, or that can't remember for how long it has been.
-        let has_worked = account.ec2_failure().is_none() && account.memory_failure.is_none();
-        if !settings.is_local() && (has_worked || newly_sent > Some(0)) {
+        let is_remembered = told.map_or(account.memory_failure.is_none(), |told| told.is_remembered);
+        if !settings.is_local() && (account.ec2_failure().is_none() && is_remembered || newly_sent > Some(0)) {
             for line in metrics::lines(&audit, event.clusters.is_empty(), newly_sent, Timestamp::now()) {
                 println!("{line}");
             }
@@ -112,7 +113,7 @@ fn check_name(context: &Context, name: &ClusterName) -> Result<(), Error> {
     let Some(cluster) = context.clusters.get(name).or(context.deleted.get(name)) else {
         return Ok(());
     };
-    let has_no_trace = !cluster.exists && cluster.etcd.snapshots.is_empty() && cluster.backups().is_empty();
+    let has_no_trace = !cluster.exists && cluster.etcd.snapshots.is_empty() && cluster.backups.is_empty();
     if !has_no_trace && cluster.deletion().is_none_or(|deletion| deletion.other_region().is_none()) {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::memory::deadline::Deadline;
 use crate::memory::history::History;
 use crate::memory::history::Past;
-use crate::memory::source::Sight;
+use crate::memory::source::KnownSource;
 use crate::model::Subject;
 
 /// What earlier audits have noted of a cluster. The account has no ledger and no deadlines.
@@ -25,8 +25,8 @@ pub struct Notes {
     pub history: History,
     pub ledger: Ledger,
     pub deadlines: BTreeMap<MemberKey, Deadline>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub sights: Vec<Sight>,
+    #[serde(rename = "sights", default, skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<KnownSource>,
     /// The first of the audits in a row that have found members which only etcd has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_listed_since: Option<Timestamp>,
@@ -36,6 +36,9 @@ pub struct Notes {
     /// For the account: the time of the first audit, which follows the deployment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_audit_at: Option<Timestamp>,
+    /// For the account: the time of the latest audit of every 15 minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_audit_at: Option<Timestamp>,
     /// For the account: the first of the audits in a row for which the stack had a topic of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_topic_since: Option<Timestamp>,

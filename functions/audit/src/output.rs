@@ -5,4 +5,5 @@ pub mod metrics;
 pub mod response;
 mod summary;
 pub mod text;
+pub mod unchecked;
 pub mod weekly;

@@ -1,6 +1,7 @@
 //! Applies the audit's rules. A *check* is something else: the recorded plan that `verdict` reports.
 //!
-//! Each rule is a pure function in `rules/` that returns an `Option` or a `Vec` of findings.
+//! Each rule is a pure function in `rules/` that returns an `Option` or a `Vec` of findings. The function `rules` at the
+//! top of its file declares the sources that it needs.
 //!
 //! Each excuse for silence must end after a time, or defer to a finding that exists. Otherwise it hides some loss.
 //!
@@ -9,22 +10,24 @@
 
 mod channel;
 mod deadlines;
+pub mod doubts;
 mod duplicates;
 mod etcd;
-pub mod evidence;
+mod evidence;
 pub mod locks;
 mod losses;
+pub mod news;
 mod old_data;
 mod policy;
 mod replica;
 mod restores;
 mod retention;
+pub mod rule;
 mod snapshot_tags;
 mod sources;
 mod stack;
-pub mod state_store;
+mod state_store;
 pub mod surplus;
-pub mod unchecked;
 pub mod verdict;
 mod volumes;
 
@@ -34,7 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::ids::ClusterName;
 use itertools::chain;
 
-pub use self::old_data::AGE_ALLOWED;
+use self::rule::Rule;
 use self::verdict::Verdict;
 use crate::model::finding::{self, Finding, Severity};
 use crate::track::Context;
@@ -59,19 +62,17 @@ impl Results {
 }
 
 pub fn run(context: &Context) -> Results {
-    let mut symptoms = all_rules(context);
+    let mut symptoms = Vec::new();
+    for rule in all() {
+        symptoms.extend(rule.find(context, &symptoms));
+    }
     symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
-    symptoms.retain(|finding| sources::is_founded(context, finding));
     let blocked =
         BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));
-    let mut verdicts = BTreeMap::new();
-    for (name, cluster) in &context.clusters {
-        let (verdict, finding) = verdict::judge(context, cluster, blocked.contains(name));
-        verdicts.insert(name.clone(), verdict);
-        symptoms.extend(finding.map(|finding| finding.of_cluster(name)));
-    }
-    symptoms
-        .extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(|it| sources::is_founded(context, it)));
+    symptoms.retain(|one| !(one.yields_to_obstacle && one.cluster.as_ref().is_some_and(|name| blocked.contains(name))));
+    let verdict =
+        |(name, cluster): (&ClusterName, _)| (name.clone(), Verdict::of(context, cluster, blocked.contains(name)));
+    let verdicts = context.clusters.iter().map(verdict).collect();
     for finding in &mut symptoms {
         state_store::hold_back_advice(context, finding);
     }
@@ -93,66 +94,26 @@ pub fn joined(symptoms: &[Finding], verdicts: &BTreeMap<ClusterName, Verdict>) -
     findings
 }
 
-/// All rules, by what they look at. A finding gets its volume and its cluster here.
-fn all_rules(context: &Context) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(chain!(
-        stack::cluster_missing(context),
-        stack::too_many_clusters(context),
-        channel::subscriber_missing(context),
-        stack::records_unreadable(context),
-        sources::blind(context, &None),
-        sources::lists_refused(context),
-        policy::policy_unreadable(context),
-        policy::policy_missing(context),
-        policy::policy_unmanaged(context),
-        policy::age_too_short(context),
-        policy::retention_too_short_for_locks(context),
-        policy::no_room_for_schedule(context),
-        state_store::bucket_unversioned(context),
-        replica::replica_misnamed(context),
-        restores::restore_unfinished(context),
-        restores::record_unreadable(context),
-        snapshot_tags::snapshot_tag_wrong(context),
-        volumes::volume_stops_dlm(context),
-    ));
-    for volume in context.account.etcd_volumes().filter(|volume| !volumes::is_detached_duplicate(context, volume)) {
-        let found = chain!(
-            volumes::volume_not_targeted(context, volume),
-            volumes::volume_tag_wrong(context, volume),
-            volumes::too_many_tags(context, volume),
-            volumes::volume_would_be_deleted(context, volume),
-        );
-        findings.extend(found.map(|finding| finding.of_volume(volume)));
-    }
-    findings.extend(volumes::root_volumes_with_too_many_tags(context));
-    for cluster in context.clusters.values() {
-        let found = chain!(
-            sources::blind(context, &Some(cluster.name.clone())),
-            stack::accepted_unreadable(context, cluster),
-            old_data::no_good_new_backups(context, cluster),
-            etcd::members_only_listed(context, cluster),
-            losses::volume_missing(context, cluster),
-            losses::volumes_detached(context, cluster),
-            duplicates::volume_duplicated(context, cluster),
-            volumes::volume_untagged(context, cluster),
-            volumes::volume_unexplained(context, cluster),
-            restores::between_volumes(context, cluster),
-            deadlines::snapshot_missing(context, cluster),
-            retention::retention_wrong(context, cluster),
-            snapshot_tags::snapshots_disowned(context, cluster),
-            surplus::snapshots_pile_up(context, cluster),
-            locks::lock_failed(context, cluster),
-            state_store::nodes_cannot_boot(context, cluster),
-            state_store::keysets_missing(context, cluster),
-            state_store::state_store_unreadable(context, cluster),
-            state_store::backup_stores_unsafe(context, cluster),
-            state_store::backups_stopped(context, cluster),
-            replica::replica_behind(context, cluster),
-            etcd::etcd_is_full(cluster),
-            etcd::etcd_warning(context, cluster),
-            restores::drill_failed(context, cluster),
-        );
-        findings.extend(found.map(|finding| finding.of_cluster(&cluster.name)));
-    }
-    findings
+/// Findings of the same kind and place are shown in this order.
+pub fn all() -> Vec<Rule> {
+    Vec::from_iter(chain!(
+        sources::rules(),
+        stack::rules(),
+        channel::rules(),
+        policy::rules(),
+        old_data::rules(),
+        losses::rules(),
+        duplicates::rules(),
+        volumes::rules(),
+        restores::rules(),
+        deadlines::rules(),
+        retention::rules(),
+        snapshot_tags::rules(),
+        locks::rules(),
+        state_store::rules(),
+        replica::rules(),
+        etcd::rules(),
+        verdict::rules(),
+        surplus::rules(),
+    ))
 }

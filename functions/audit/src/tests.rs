@@ -10,11 +10,12 @@ mod records;
 mod retention;
 mod snapshot_tags;
 mod snapshots;
+mod tracking;
 mod truth;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
@@ -197,6 +198,7 @@ fn plan(at: &str) -> Plan {
         is_other_cluster: false,
         hold: None,
         has_old_data: false,
+        kept_tags: BTreeSet::new(),
         warnings: Vec::new(),
         unchecked: Vec::new(),
         state: etcd_backup_core::state::ClusterState::Lost,
@@ -355,7 +357,7 @@ fn target_other_volumes(account: &mut Account) {
 
 /// Changes the tags of a snapshot: `key=value` sets one, and `key` removes it.
 fn retag(snapshot: &mut Snapshot, changes: &str) {
-    let tags = Arc::make_mut(&mut snapshot.tags);
+    let tags = &mut snapshot.tags;
     for change in changes.split_whitespace() {
         match change.split_once('=') {
             Some((key, value)) => tags.insert(key.to_owned(), value.to_owned()),

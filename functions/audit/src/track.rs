@@ -12,7 +12,8 @@ use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use etcd_backup_core::ledger::Ledger;
 
-use self::ledger::Observed;
+use self::ledger::ScheduleRuns;
+use self::sources::Sources;
 use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::Notes;
@@ -23,6 +24,7 @@ use crate::model::Subject;
 #[derive(Debug)]
 pub struct Context<'a> {
     facts: Facts<'a>,
+    pub sources: Sources,
     tracked: BTreeMap<ClusterName, Tracked>,
 }
 
@@ -30,7 +32,7 @@ pub struct Context<'a> {
 #[derive(Debug, Default)]
 pub struct Tracked {
     pub ledger: Ledger,
-    pub schedules: BTreeMap<ScheduleKind, Observed>,
+    pub schedules: BTreeMap<ScheduleKind, ScheduleRuns>,
     pub deadlines: BTreeMap<MemberKey, Deadline>,
 }
 
@@ -52,7 +54,7 @@ impl<'a> Context<'a> {
             }
             (cluster.name.clone(), tracked)
         };
-        Self { tracked: facts.clusters.values().map(track).collect(), facts }
+        Self { tracked: facts.clusters.values().map(track).collect(), sources: Sources::new(&facts), facts }
     }
 
     /// Of one of [`Facts::clusters`].
@@ -63,17 +65,17 @@ impl<'a> Context<'a> {
     /// The stored history of a subject, with the ledger and the deadlines of this audit.
     pub fn notes(&self, subject: &Subject) -> Notes {
         let stored = self.account.memory.of(subject);
-        let (history, sights) = (stored.history.clone(), sources::update(self, subject));
+        let (history, sources) = (stored.history.clone(), self.sources.known(subject).to_vec());
         if self.account.ec2_failure().is_some() {
-            return Notes { sights, ..stored.clone() };
+            return Notes { sources, ..stored.clone() };
         }
         if let Some(cluster) = subject.as_ref().and_then(|name| self.clusters.get(name)) {
             let (ledger, deadlines) = (self.tracked(cluster).ledger.clone(), self.tracked(cluster).deadlines.clone());
             let has_only_listed = !cluster.only_listed_members().is_empty();
             let only_listed_since = has_only_listed.then(|| stored.only_listed_since.unwrap_or(self.now));
-            return Notes { history, ledger, deadlines, sights, only_listed_since, ..Notes::default() };
+            return Notes { history, ledger, deadlines, sources, only_listed_since, ..Notes::default() };
         }
         let ledger = subject.as_ref().map(|name| ledger::carry_over(self, name, &stored.ledger));
-        Notes { history, sights, ledger: ledger.unwrap_or_default(), ..Notes::default() }
+        Notes { history, sources, ledger: ledger.unwrap_or_default(), ..Notes::default() }
     }
 }

@@ -311,13 +311,13 @@ fn to_back_up(
     let mut wanted = Vec::new();
     for (key, volumes) in &by_member {
         for volume in volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)) {
-            let mut tags = volume.tags.clone();
+            let mut tags = Tags::clone(&volume.tags);
             tags.retain(|key, _| !key.starts_with("aws:") && !key.eq_ignore_ascii_case(INSTANCE_GROUP));
             wanted.push((key.clone(), volume.id.clone(), tags));
         }
         if !volumes.iter().any(|volume| has_etcd_tag(&volume.tags)) {
             // A restore that has stopped has removed its tags, but etcd may still run on it.
-            let tags = tags::of_member(volumes[0].tags.clone(), cluster, key, &members, settings);
+            let tags = tags::of_member(Tags::clone(&volumes[0].tags), cluster, key, &members, settings);
             wanted.push((key.clone(), volumes[0].id.clone(), tags));
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::{Aws, control_plane, ec2};
 use etcd_backup_core::cluster::Volume;
-use etcd_backup_core::cluster::tags::{CREATED_FOR, cluster_of, is_of_pod};
+use etcd_backup_core::cluster::tags::{CREATED_FOR, is_of_pod};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId, is_valid_name};
 use etcd_backup_core::restore::{Drift, MovedVolume};
@@ -59,7 +59,7 @@ pub async fn drift(
         // The backup may be of another cluster, which still uses these volumes.
         let nodes = control_plane::all_nodes(aws, cluster).await?;
         present.retain(|volume| {
-            cluster_of(&volume.tags).is_none_or(|owner| owner == *cluster)
+            volume.tags.cluster().is_none_or(|owner| owner == *cluster)
                 && volume.attachment.as_ref().is_none_or(|attachment| nodes.contains(&attachment.instance))
         });
         let moved = |volume: Volume| moved(before.get(&volume.id)?, volume);

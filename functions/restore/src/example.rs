@@ -66,7 +66,7 @@ pub fn volume(id: &str, tags: Tags) -> Volume {
         kind: VolumeKind { size_gib: 20, volume_type: "gp2".into(), ..VolumeKind::default() },
         encryption: None,
         attachment: None,
-        tags,
+        tags: tags.into(),
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_aws::control_plane;
-use etcd_backup_core::cluster::tags::{Membership, Tags, is_known_to_role, owner};
+use etcd_backup_core::cluster::tags::{Membership, Tags, is_known_to_role};
 use etcd_backup_core::cluster::{Volume, WrongTags, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{InstanceId, VolumeId};
@@ -75,22 +75,22 @@ pub fn check_duplicates(
 /// What is wrong with a volume that control-plane nodes must not find.
 fn duplicate(volume: &Volume, plan: &Plan, inventory: &Inventory, settings: &Settings) -> Duplicate {
     let id = volume.id.clone();
-    if let Some(Ok(Membership { cluster, key, .. })) = Membership::of(&volume.tags)
-        && cluster == *plan.cluster()
+    if let Some(Ok(Membership { cluster, key, .. })) = volume.tags.membership()
+        && cluster == plan.cluster()
     {
         let attachment = inventory.attachment_to_control_plane(volume);
         return Duplicate::Second {
             id,
-            key,
+            key: key.clone(),
             tags: settings.member_tag_keys(&volume.tags),
             node: attachment.map(|attachment| attachment.instance.clone()),
         };
     }
     // It isn't a member of this cluster, or it is one that a wrong tag hides from the restore.
-    let cluster_of = |volume: &Volume| owner(&volume.tags).map(|(cluster, _)| cluster);
+    let cluster_of = |volume: &Volume| volume.tags.owner().map(|(cluster, _)| cluster);
     let is_peer = |other: &&Volume| other.id != id && cluster_of(other) == cluster_of(volume);
     let peers = inventory.volumes.iter().filter(is_peer);
-    let wrong = WrongTags::find(&volume.tags, peers.map(|peer| &peer.tags).collect(), &Tags::new());
+    let wrong = WrongTags::find(&volume.tags, peers.map(|peer| &*peer.tags).collect(), &Tags::new());
     Duplicate::Mistagged(id, wrong)
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use aws_sdk_autoscaling::types::{AutoScalingGroup, Filter};
 use aws_sdk_ec2::operation::terminate_instances::builders::TerminateInstancesFluentBuilder;
 use aws_sdk_ec2::types::{ImageState, InstanceAttributeName, InstanceStateName};
-use etcd_backup_core::cluster::tags::{CLUSTER, NAME, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER, owner};
+use etcd_backup_core::cluster::tags::{CLUSTER, NAME, OFF, ROLE_CONTROL_PLANE, ROLE_MASTER};
 use etcd_backup_core::cluster::{ControlPlaneGroup, ControlPlaneNode, Volume, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, InstanceId, VolumeId};
@@ -58,7 +58,7 @@ pub async fn volumes(aws: &Aws, cluster: &ClusterName) -> Result<Vec<Volume>, Aw
     let named_as_member = has_tag(NAME, &format!("*.etcd-*.{cluster}*"));
     let (mut volumes, mut others) =
         tokio::try_join!(ec2::cluster_volumes(aws, cluster), ec2::volumes(aws, named_as_member))?;
-    others.retain(|other| has_etcd_tag(&other.tags) && owner(&other.tags).is_some_and(|(owner, _)| owner == *cluster));
+    others.retain(|other| has_etcd_tag(&other.tags) && other.tags.owner().is_some_and(|(owner, _)| owner == *cluster));
     others.retain(|other| volumes.iter().all(|volume| volume.id != other.id));
     volumes.append(&mut others);
     Ok(volumes)

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem;
-use std::sync::Arc;
 use std::time::Duration;
 
 use aws_config::retry::RetryConfig;
@@ -12,6 +11,7 @@ use aws_sdk_ec2::operation::describe_snapshots::builders::DescribeSnapshotsFluen
 use aws_sdk_ec2::types;
 use aws_sdk_ec2::types::VolumeState::{Deleted, Deleting};
 use aws_smithy_types::DateTime;
+use etcd_backup_core::cluster::ResourceTags;
 use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, OURS, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags};
 use etcd_backup_core::cluster::{Attachment, Encryption, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::error::AwsError;
@@ -169,15 +169,15 @@ async fn read_snapshots(
     const OPERATION: &str = "ec2:DescribeSnapshots";
     let mut snapshots = Vec::new();
     // The snapshots of a volume usually have the same tags. They share them, to save memory and time.
-    let mut known_tags: HashMap<String, Arc<Tags>> = HashMap::new();
+    let mut known_tags: HashMap<String, ResourceTags> = HashMap::new();
     let mut pages = describe.into_paginator().send();
     while let Some(page) = pages.next().await {
         for snapshot in page.map_err(aws_error(OPERATION))?.snapshots() {
             let text = text_of_tags(snapshot.tags());
-            let tags = known_tags.get(&text).cloned().unwrap_or_else(|| Arc::new(read_tags(snapshot.tags())));
+            let tags = known_tags.get(&text).cloned().unwrap_or_else(|| read_tags(snapshot.tags()).into());
             let snapshot = read_snapshot(snapshot, tags).ok_or_else(|| incomplete(OPERATION))?;
             if keep(&snapshot) {
-                known_tags.entry(text).or_insert_with(|| Arc::clone(&snapshot.tags));
+                known_tags.entry(text).or_insert_with(|| snapshot.tags.clone());
                 snapshots.push(snapshot);
             }
         }
@@ -418,11 +418,11 @@ fn read_volume(volume: &types::Volume) -> Option<Volume> {
                 since: attachment.attach_time().and_then(timestamp).unwrap_or_default(),
             })
         }),
-        tags: read_tags(volume.tags()),
+        tags: read_tags(volume.tags()).into(),
     })
 }
 
-fn read_snapshot(snapshot: &types::Snapshot, tags: Arc<Tags>) -> Option<Snapshot> {
+fn read_snapshot(snapshot: &types::Snapshot, tags: ResourceTags) -> Option<Snapshot> {
     let is_archived = snapshot.storage_tier() == Some(&types::StorageTier::Archive);
     Some(Snapshot {
         id: snapshot.snapshot_id()?.into(),

@@ -145,6 +145,7 @@ impl<'a> Catalog<'a> {
             volumes: self.volumes.iter().collect(),
             etcd: &Cluster::find(name, &self.volumes, &self.snapshots),
             nodes: &found.nodes,
+            last_members: &[],
             listed_members: &[],
             has_groups: groups.iter().any(|group| group.runs_etcd),
             state_store: &self.state_store,

@@ -395,7 +395,7 @@ pub async fn rollback(catalog: &Catalog<'_>, id: &RestoreId) -> Result<Vec<Snaps
 /// Checks that the function may read a snapshot that a person has named.
 fn check_readable(snapshot: &Snapshot, catalog: &Catalog) -> Result<(), BackupError> {
     let (id, cluster) = (snapshot.id.clone(), &catalog.cluster);
-    let owner = cluster_of(&snapshot.tags);
+    let owner = snapshot.tags.cluster();
     if [SnapshotState::Error, SnapshotState::Archived].contains(&snapshot.state) {
         return Err(BackupError::SnapshotArchived(id));
     }

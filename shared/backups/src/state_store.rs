@@ -10,8 +10,8 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, time_of_kops_backup};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
-    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, CREATED, Keys, LostFiles, S3Prefix, SPEC, Spec, StateStore,
-    StateStoreWarning, is_key, version,
+    BACKUP, BACKUPS, BackupStore, CREATED, Keys, LostFiles, S3Prefix, SPEC, Spec, StateStore, StateStoreWarning,
+    is_key, version,
 };
 use etcd_data::ReadError;
 use futures::future::{join_all, try_join_all};
@@ -206,10 +206,7 @@ async fn read_backup_store(
     let listed = s3::list(aws, &location, "").await?;
     let archived = archived_in(&location, &listed, |file| [CREATED, SPEC].contains(&file));
     let created_at = listed.get(CREATED).and_then(|file| file.written_at);
-    // The audit keeps the files of all clusters in memory.
-    let is_implied =
-        |file: &str| file.strip_suffix(BACKUP_DATA).is_some_and(|name| listed.contains_key(&format!("{name}{BACKUP}")));
-    let files = BTreeSet::from_iter(listed.keys().filter(|file| !is_implied(file)).cloned());
+    let files = BTreeSet::from_iter(listed.keys().cloned());
     let control_files = Vec::from_iter([CREATED, SPEC].into_iter().filter(|file| files.contains(*file)));
     let headers = try_join_all(control_files.iter().map(|file| s3::expiration(aws, &location, file))).await?;
     let expirations =

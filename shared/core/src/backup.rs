@@ -26,7 +26,6 @@ pub use self::reason::Reason;
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
 pub use self::selector::{Request, Selector, check_not_future};
 pub use self::warning::{BackupWarning, Doubtful, NoReplay};
-use crate::cluster::tags::Membership;
 use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState};
 use crate::format::{Truncated, count, list};
 use crate::ids::{BackupId, VolumeId};
@@ -57,7 +56,7 @@ pub struct Backup {
 
 impl Backup {
     pub fn of_snapshot(snapshot: &Snapshot) -> Self {
-        Self::of_member(snapshot, Membership::of(&snapshot.tags).and_then(|found| Some(found.ok()?.key.member)))
+        Self::of_member(snapshot, snapshot.tags.membership().and_then(|found| Some(found.ok()?.key.member.clone())))
     }
 
     fn of_member(snapshot: &Snapshot, member: Option<SmolStr>) -> Self {

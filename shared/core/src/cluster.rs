@@ -1,22 +1,22 @@
 //! The resources of a cluster: its etcd volumes and snapshots by member, and its control-plane nodes.
 
 mod ec2;
+mod resource_tags;
 pub mod tags;
 mod wrong_tags;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 pub use self::ec2::{
     Attachment, ControlPlaneGroup, ControlPlaneNode, Encryption, Snapshot, SnapshotState, Volume, VolumeKind,
     VolumeState,
 };
+pub use self::resource_tags::ResourceTags;
 pub use self::tags::has_etcd_tag;
-use self::tags::{Membership, OFF, Tags, owner};
+use self::tags::{Membership, OFF, Tags};
 pub use self::wrong_tags::{WrongTags, create_tags, delete_tags, keep_volume};
 use crate::ids::{ClusterName, EtcdClusterName, MAIN, MemberKey};
 
@@ -49,23 +49,21 @@ pub fn clusters<'a>(
 ) -> BTreeMap<ClusterName, Cluster<'a>> {
     let mut clusters: BTreeMap<ClusterName, Cluster> = BTreeMap::new();
     for volume in volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)) {
-        let Some((name, key)) = owner(&volume.tags) else {
+        let Some((name, key)) = volume.tags.owner() else {
             continue;
         };
         let cluster = clusters.entry(name).or_default();
         let members = cluster.members.entry(key.etcd_cluster.clone()).or_default();
-        if let Some(Ok(membership)) = Membership::of(&volume.tags) {
-            members.extend(membership.all_members);
+        if let Some(Ok(membership)) = volume.tags.membership() {
+            members.extend(membership.all_members.clone());
         } else {
             members.insert(key.clone());
         }
         cluster.volumes.entry(key).or_default().push(volume);
     }
-    // Tags that snapshots share are only read once.
-    let usable = snapshots.into_iter().filter(|snapshot| snapshot.is_usable());
-    for alike in usable.into_group_map_by(|snapshot| Arc::as_ptr(&snapshot.tags)).into_values() {
-        if let Some(Ok(membership)) = Membership::of(&alike[0].tags) {
-            clusters.entry(membership.cluster).or_default().snapshots.entry(membership.key).or_default().extend(alike);
+    for snapshot in snapshots.into_iter().filter(|snapshot| snapshot.is_usable()) {
+        if let Some(Ok(Membership { cluster, key, .. })) = snapshot.tags.membership() {
+            clusters.entry(cluster.clone()).or_default().snapshots.entry(key.clone()).or_default().push(snapshot);
         }
     }
     for cluster in clusters.values_mut() {
@@ -87,7 +85,7 @@ pub fn by_member<'a>(
 ) -> BTreeMap<MemberKey, Vec<&'a Volume>> {
     let mut found: BTreeMap<MemberKey, Vec<&Volume>> = BTreeMap::new();
     for volume in volumes {
-        if let Some((_, key)) = owner(&volume.tags).filter(|(owner, _)| owner == cluster) {
+        if let Some((_, key)) = volume.tags.owner().filter(|(owner, _)| owner == cluster) {
             found.entry(key).or_default().push(volume);
         }
     }
@@ -144,8 +142,8 @@ impl<'a> Cluster<'a> {
         let mut latest: Vec<&Snapshot> = self.latest_snapshots().collect();
         latest.sort_by_key(|snapshot| Reverse(snapshot.started));
         for snapshot in latest {
-            if let Some(Ok(membership)) = Membership::of(&snapshot.tags) {
-                self.members.entry(membership.key.etcd_cluster).or_insert(membership.all_members);
+            if let Some(Ok(membership)) = snapshot.tags.membership() {
+                self.members.entry(membership.key.etcd_cluster.clone()).or_insert(membership.all_members.clone());
             }
         }
     }

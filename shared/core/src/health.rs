@@ -15,7 +15,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Unusable, Verification};
-use crate::cluster::tags::{Membership, REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
+use crate::cluster::tags::{REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
 use crate::cluster::{Cluster, ControlPlaneNode, Volume, VolumeState, by_member, has_etcd_tag, is_quorum};
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use crate::state::{ClusterState, Uncertainty, VolumeFault};
@@ -43,6 +43,8 @@ pub struct Observation<'a> {
     pub has_groups: bool,
     /// The members of `main` by etcd's own list. If there are none, only the volumes show who counts for the quorum.
     pub listed_members: &'a [String],
+    /// The members that an earlier look has found, if there was one. They stand in for a spec that can't be read.
+    pub last_members: &'a [MemberKey],
     pub state_store: &'a StateStore,
     pub backups: &'a Backups,
     pub now: Timestamp,
@@ -264,6 +266,15 @@ impl<'a> Observation<'a> {
     fn etcd_clusters(&self) -> BTreeSet<EtcdClusterName> {
         match &self.state_store.spec {
             Some(spec) => spec.etcd_clusters.iter().map(|etcd| etcd.name.clone()).collect(),
+            // Only the spec shows that an etcd cluster without volumes should have some.
+            None if self.state_store.is_spec_unread() => {
+                let had = |key: &&MemberKey| self.last_members.is_empty() || self.last_members.contains(key);
+                let keys =
+                    self.etcd.volumes.keys().chain(self.etcd.snapshots.keys().filter(had)).chain(self.last_members);
+                let is_known =
+                    |name: &EtcdClusterName| name.is_main() || keys.clone().any(|key| key.etcd_cluster == *name);
+                self.etcd.etcd_clusters().into_iter().filter(is_known).collect()
+            }
             None => self.etcd.etcd_clusters(),
         }
     }
@@ -322,7 +333,7 @@ impl<'a> Observation<'a> {
     /// Such volumes would look like a lost quorum for ever, and would hide a loss. A spec that has none of the members
     /// in the tag may be of another cluster. Test: `a_removed_member_does_not_count`.
     fn is_left_over(&self, volume: &Volume) -> bool {
-        let (Some(spec), Some(Ok(tag))) = (&self.state_store.spec, Membership::of(&volume.tags)) else {
+        let (Some(spec), Some(Ok(tag))) = (&self.state_store.spec, volume.tags.membership()) else {
             return false;
         };
         let is_in_spec = |key| spec.member(key).is_some();
@@ -336,8 +347,8 @@ impl<'a> Observation<'a> {
     /// The volumes come first. The spec may have members that a restore could not start, which would count as lost.
     /// Test: `the_spec_only_names_the_members_if_no_volume_does`.
     fn member_keys(&self, etcd_cluster: &EtcdClusterName, volumes: &[&Volume]) -> BTreeSet<MemberKey> {
-        let memberships = volumes.iter().filter_map(|volume| Membership::of(&volume.tags)?.ok());
-        let mut keys = BTreeSet::from_iter(memberships.flat_map(|membership| membership.all_members));
+        let memberships = volumes.iter().filter_map(|volume| volume.tags.membership()?.ok());
+        let mut keys = BTreeSet::from_iter(memberships.flat_map(|membership| membership.all_members.clone()));
         keys.retain(|key| key.etcd_cluster == *etcd_cluster);
         if keys.is_empty()
             && let Some(spec) = self.state_store.spec.as_ref().and_then(|spec| spec.etcd_cluster(etcd_cluster))

@@ -6,7 +6,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 
 use itertools::Itertools;
 use jiff::civil::Time;
@@ -18,7 +17,7 @@ use crate::cluster::{Snapshot, SnapshotState};
 use crate::dlm::{ScheduleKind, SnapshotSchedule};
 use crate::ids::{MemberKey, SnapshotId};
 use crate::restore::fits;
-use crate::runs::{STARTED_WITHIN, Timetable};
+use crate::runs::{Duty, STARTED_WITHIN, Timetable};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ledger {
@@ -45,6 +44,9 @@ pub struct Book {
     start_time: Time,
     /// See [`Timetable::due_from`].
     due_from: Timestamp,
+    /// See [`Timetable::times_since`]. A book without it is older than its runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    times_since: Option<Timestamp>,
     /// The runs up to this time were judged as taken, missed or not due.
     pub judged_until: Timestamp,
     /// By their scheduled time.
@@ -55,30 +57,30 @@ pub struct Book {
 pub struct Run {
     /// When its promises end.
     until: Timestamp,
-    /// The promised snapshots, whether or not they still exist. The copies of a ledger share them, to save memory.
-    pub snapshots: Arc<BTreeMap<SnapshotId, MemberKey>>,
+    /// The promised snapshots, whether or not they still exist.
+    pub snapshots: BTreeMap<SnapshotId, MemberKey>,
     /// Those that are gone, each with the time of the audit that has found that.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub gone: BTreeMap<SnapshotId, Timestamp>,
     /// The members of which it was due, and has left no snapshot that an audit has seen.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub missed: BTreeSet<MemberKey>,
+    /// Those of them for which that is no news, because the policy had just changed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub excused: BTreeSet<MemberKey>,
 }
 
 impl Run {
     /// Returns the members of the removed ones.
     fn remove_snapshots(&mut self, is_removed: impl Fn(&SnapshotId, &MemberKey) -> bool) -> Vec<MemberKey> {
-        if !self.snapshots.iter().any(|(id, member)| is_removed(id, member)) {
-            return Vec::new();
-        }
-        let removed = Arc::make_mut(&mut self.snapshots).extract_if(.., |id, member| is_removed(id, member));
+        let removed = self.snapshots.extract_if(.., |id, member| is_removed(id, member));
         removed.map(|(_, member)| member).collect()
     }
 }
 
 /// A snapshot of a schedule that EC2 lists.
 #[derive(Clone, Copy, Debug)]
-pub struct Sighting<'a> {
+pub struct ListedSnapshot<'a> {
     pub snapshot: &'a Snapshot,
     pub member: &'a MemberKey,
     /// Whether our present policy has taken it. Only then does a higher count keep it longer.
@@ -140,7 +142,16 @@ impl Ledger {
 impl Book {
     pub fn new(terms: Terms, timetable: &Timetable) -> Self {
         let Timetable { schedule: SnapshotSchedule { interval_hours, start_time, .. }, due_from, .. } = *timetable;
-        Self { terms, interval_hours, start_time, due_from, judged_until: Timestamp::UNIX_EPOCH, runs: BTreeMap::new() }
+        let times_since = Some(timetable.times_since);
+        Self {
+            terms,
+            interval_hours,
+            start_time,
+            due_from,
+            times_since,
+            judged_until: Timestamp::UNIX_EPOCH,
+            runs: BTreeMap::new(),
+        }
     }
 
     /// The schedule as an audit has last seen it.
@@ -161,18 +172,18 @@ impl Book {
     }
 
     /// Records the snapshots that exist, and ends the promises that these terms don't keep.
-    pub fn add(&mut self, sightings: &[Sighting], terms: Terms, timetable: &Timetable, now: Timestamp) -> Taken {
+    pub fn add(&mut self, listed: &[ListedSnapshot], terms: Terms, timetable: &Timetable, now: Timestamp) -> Taken {
         let mut recorded = HashMap::new();
         for (at, run) in &mut self.runs {
             run.until = if terms.age.is_none() { run.until.min(*at + terms.window) } else { run.until };
             recorded.extend(run.snapshots.keys().map(|id| (id.clone(), *at)));
         }
         // The age that a schedule had before a change is unknown, but DLM has kept its oldest snapshot for this long.
-        let oldest = sightings.iter().map(|one| now.duration_since(one.snapshot.started)).max().unwrap_or_default();
+        let oldest = listed.iter().map(|one| now.duration_since(one.snapshot.started)).max().unwrap_or_default();
         let mut unrecorded = Vec::new();
         let mut taken = Taken::new();
-        for sighting in sightings.iter().sorted_by_key(|one| one.snapshot.started) {
-            let Sighting { snapshot, member, .. } = *sighting;
+        for found in listed.iter().sorted_by_key(|one| one.snapshot.started) {
+            let ListedSnapshot { snapshot, member, .. } = *found;
             let known_run = recorded.get(&snapshot.id).copied();
             let at = known_run.unwrap_or_else(|| self.run_of(snapshot, timetable));
             let kept = match terms.age {
@@ -181,18 +192,16 @@ impl Book {
                 }
                 age => age.unwrap_or(terms.window),
             };
-            if known_run.is_none() && !(sighting.can_be_promised && at + kept >= now) {
+            if known_run.is_none() && !(found.can_be_promised && at + kept >= now) {
                 unrecorded.push((member, at));
                 taken.entry(member.clone()).or_default().extend(snapshot.is_usable().then_some(at));
                 continue;
             }
             let run = self.runs.entry(at).or_default();
-            if run.snapshots.is_empty() || sighting.is_of_present_policy && terms.age.is_none() {
+            if run.snapshots.is_empty() || found.is_of_present_policy && terms.age.is_none() {
                 run.until = at + kept;
             }
-            if !run.snapshots.contains_key(&snapshot.id) {
-                Arc::make_mut(&mut run.snapshots).insert(snapshot.id.clone(), member.clone());
-            }
+            run.snapshots.entry(snapshot.id.clone()).or_insert_with(|| member.clone());
         }
         for (at, run) in &mut self.runs {
             for (_, member) in run.snapshots.iter().filter(|(id, _)| !run.gone.contains_key(id)) {
@@ -229,14 +238,17 @@ impl Book {
         });
     }
 
-    /// The runs that weren't judged yet, and whose snapshots DLM should still have. Each says whether DLM has owed it.
-    pub fn runs_to_judge(&self, timetable: &Timetable, since: Timestamp, now: Timestamp) -> Vec<(Timestamp, bool)> {
-        let schedule = timetable.schedule;
-        let has_same_times = (self.interval_hours, self.start_time) == (schedule.interval_hours, schedule.start_time);
-        let was_owed_before = |at| has_same_times && at >= self.due_from && at + STARTED_WITHIN < timetable.changed_at;
-        let due = (0..).map(|back| schedule.due_run(now) - schedule.interval() * back);
-        let open = due.take_while(|at| *at > self.judged_until && *at >= since);
-        open.map(|at| (at, at >= timetable.due_from || was_owed_before(at))).collect()
+    /// Adds to a timetable what this book knows of the time before its change.
+    pub fn with_past(&self, timetable: Timetable) -> Timetable {
+        let SnapshotSchedule { interval_hours, start_time, .. } = timetable.schedule;
+        if (self.interval_hours, self.start_time) != (interval_hours, start_time) {
+            return timetable;
+        }
+        Timetable {
+            times_since: self.times_since.unwrap_or_default(),
+            earlier_due_from: Some(self.due_from),
+            ..timetable
+        }
     }
 
     /// Whether a member has a run that is this one under a slightly earlier start time.
@@ -246,10 +258,14 @@ impl Book {
     }
 
     /// Notes that a run was due for a member, and has left no snapshot that exists.
-    pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, terms: Terms) {
+    ///
+    /// A change never excuses two runs in a row, or one each night would hide that there are no snapshots.
+    pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, duty: Duty, terms: Terms) {
+        let is_second = self.runs.range(..at).next_back().is_some_and(|(_, run)| run.missed.contains(member));
         let run = self.runs.entry(at).or_insert_with(|| Run { until: at + terms.window, ..Run::default() });
         if !run.snapshots.values().contains(member) {
             run.missed.insert(member.clone());
+            run.excused.extend((duty == Duty::Excused && !is_second).then(|| member.clone()));
         }
     }
 

@@ -59,6 +59,20 @@ pub struct Timetable {
     pub changed_at: Timestamp,
     /// The first run that DLM owes since then.
     pub due_from: Timestamp,
+    /// Since when the schedule is known to have these times.
+    pub times_since: Timestamp,
+    /// The first run that DLM has owed before the change, if the times were the same.
+    pub earlier_due_from: Option<Timestamp>,
+}
+
+/// What DLM had to do at the time of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    Owed,
+    /// The run was scheduled, but the policy has just changed.
+    Excused,
+    /// The schedule had other times then, or may have waited for its start time.
+    Unscheduled,
 }
 
 impl Timetable {
@@ -70,12 +84,13 @@ impl Timetable {
         let once_a_day = SnapshotSchedule { interval_hours: 24, ..schedule };
         let after_skipped = (modified > created).then(|| once_a_day.next_run(modified) + schedule.interval());
         let due_from = once_a_day.next_run(modified + STARTED_WITHIN).max(after_skipped.unwrap_or(modified));
-        Self { schedule, changed_at: modified, due_from }
+        Self { schedule, changed_at: modified, due_from, times_since: modified, earlier_due_from: None }
     }
 
     /// A timetable that owes all its runs, as that of a policy that should run and doesn't.
     pub fn without_excuse(schedule: SnapshotSchedule) -> Self {
-        Self { schedule, changed_at: Timestamp::UNIX_EPOCH, due_from: Timestamp::UNIX_EPOCH }
+        let ever = Timestamp::UNIX_EPOCH;
+        Self { schedule, changed_at: ever, due_from: ever, times_since: ever, earlier_due_from: None }
     }
 
     /// Adds when the schedule has taken snapshots. After its first run since the change, DLM owes all others.
@@ -84,9 +99,29 @@ impl Timetable {
         Self { due_from: first.map_or(self.due_from, |at| self.due_from.min(self.schedule.next_run(at))), ..self }
     }
 
+    /// Whether a run was due.
+    pub fn duty(&self, run: Timestamp) -> Duty {
+        let was_owed_before =
+            self.earlier_due_from.is_some_and(|from| from <= run && run + STARTED_WITHIN < self.changed_at);
+        let is_at_start_time = SnapshotSchedule { interval_hours: 24, ..self.schedule }.latest_run(run) == run;
+        if run >= self.due_from || was_owed_before {
+            Duty::Owed
+        } else if run > self.times_since && is_at_start_time {
+            Duty::Excused
+        } else {
+            Duty::Unscheduled
+        }
+    }
+
+    /// The runs that are at least 90 minutes past, newest first.
+    pub fn past_runs(&self, now: Timestamp) -> impl Iterator<Item = Timestamp> + use<> {
+        let schedule = self.schedule;
+        (0..).map(move |back| schedule.due_run(now) - schedule.interval() * back)
+    }
+
     /// The latest run that must have taken its snapshots by now. `None` if DLM owes none since the change.
     pub fn due_run(&self, now: Timestamp) -> Option<Timestamp> {
-        Some(self.schedule.due_run(now)).filter(|run| *run >= self.due_from)
+        self.past_runs(now).next().filter(|run| self.duty(*run) == Duty::Owed)
     }
 
     /// The first run that DLM owes after a moment.
@@ -117,6 +152,28 @@ mod tests {
             (schedule(6, "01:15"), "2026-11-22T20:45:00Z", "2026-11-22T19:15:00Z"),
         ] {
             assert_eq!(schedule.due_run(now.parse().unwrap()).to_string(), due, "{now}");
+        }
+    }
+
+    #[test]
+    fn a_run_is_scheduled_since_the_schedule_has_its_times() {
+        let time = |text: &str| format!("2026-11-{text}:00Z").parse::<Timestamp>().unwrap();
+        // The policy was modified on the 20th at 06:05.
+        for (interval_hours, has_same_times, run, expected) in [
+            (24, true, "19T06:00", Duty::Owed),
+            (24, true, "20T06:00", Duty::Excused),
+            (24, false, "20T06:00", Duty::Unscheduled),
+            (24, false, "21T06:00", Duty::Excused),
+            (24, false, "22T06:00", Duty::Owed),
+            (6, true, "20T12:00", Duty::Unscheduled),
+        ] {
+            let schedule =
+                SnapshotSchedule { name: "", interval_hours, start_time: read_time("06:00").unwrap(), retain_count: 9 };
+            let mut timetable = Timetable::new(schedule, time("01T00:00"), time("20T06:05"));
+            if has_same_times {
+                (timetable.times_since, timetable.earlier_due_from) = (time("01T00:00"), Some(time("01T06:00")));
+            }
+            assert_eq!(timetable.duty(time(run)), expected, "{interval_hours} {has_same_times} {run}");
         }
     }
 

@@ -83,6 +83,11 @@ impl StateStore {
         self.failure.iter().chain(self.warnings.iter().filter_map(StateStoreWarning::aws_error))
     }
 
+    /// Whether a call has failed that would have read kops's spec.
+    pub fn is_spec_unread(&self) -> bool {
+        self.failure.is_some() || self.warnings.iter().any(|it| matches!(it, StateStoreWarning::SpecUnread(Some(_))))
+    }
+
     /// The failure, if it may be temporary.
     pub fn outage(&self) -> Option<&AwsError> {
         self.failure.as_ref().filter(|error| error.is_transient)

@@ -31,7 +31,7 @@ const MEMBERS_MAX: usize = 15;
 const MEMBER_BYTES_MAX: usize = 64 << 10;
 
 /// A database file of etcd, open for reading.
-pub struct Database(pub(crate) bbolt::Database, Option<Index>);
+pub struct Database(pub(crate) bbolt::Database, Option<ByKey<Position>>);
 
 /// The index has the names of keys, which must not be logged.
 impl fmt::Debug for Database {
@@ -114,14 +114,27 @@ pub struct Position {
 pub type Keys = BTreeMap<Box<[u8]>, Position>;
 
 /// Like [`Keys`], but without an order, which is faster.
-pub type Index = ByKey<Position>;
+pub struct Index<'a> {
+    keys: Cow<'a, ByKey<Position>>,
+    is_wanted: &'a dyn Fn(&[u8]) -> bool,
+}
+
+impl Index<'_> {
+    pub fn get(&self, key: &[u8]) -> Option<&Position> {
+        self.keys.get(key).filter(|_| (self.is_wanted)(key))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &Position)> {
+        self.keys.iter().map(|(key, position)| (&**key, position)).filter(|(key, _)| (self.is_wanted)(key))
+    }
+}
 
 /// The standard hasher would take a third of the time of listing the keys.
 type ByKey<T> = HashMap<Box<[u8]>, T, RandomState>;
 
 /// The keys in the order of their values in the file. Reading those is then mostly sequential.
-pub fn in_file_order(index: &Index) -> Vec<(&[u8], &Position)> {
-    let mut keys = Vec::from_iter(index.iter().map(|(key, position)| (&**key, position)));
+pub fn in_file_order<'a>(index: &'a Index) -> Vec<(&'a [u8], &'a Position)> {
+    let mut keys = Vec::from_iter(index.iter());
     keys.sort_by_cached_key(|(_, position)| position.offset);
     keys
 }
@@ -157,7 +170,7 @@ impl Database {
 
     /// Lists all keys in advance. If that fails, later calls go through the file again, and report it.
     pub fn with_index(self) -> Self {
-        let index = self.index(&|_| true).ok().map(Cow::into_owned);
+        let index = self.positions(&|_| true).ok();
         Self(self.0, index)
     }
 
@@ -198,22 +211,19 @@ impl Database {
     /// [`ReadError::Damaged`] if an entry can't be decoded, and [`ReadError::Unsupported`] if there are millions of
     /// keys.
     pub fn live(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Keys, ReadError> {
-        Ok(match self.index(is_wanted)? {
-            Cow::Owned(wanted) => wanted.into_iter().collect(),
-            Cow::Borrowed(all) => {
-                all.iter().filter(|(key, _)| is_wanted(key)).map(|(key, at)| (key.clone(), *at)).collect()
-            }
+        Ok(self.index(is_wanted)?.iter().map(|(key, at)| (key.into(), *at)).collect())
+    }
+
+    /// Like [`Self::live`], but in no order, and without a copy of the keys that were listed in advance.
+    pub fn index<'a>(&'a self, is_wanted: &'a dyn Fn(&[u8]) -> bool) -> Result<Index<'a>, ReadError> {
+        Ok(match &self.1 {
+            Some(all) => Index { keys: Cow::Borrowed(all), is_wanted },
+            None => Index { keys: Cow::Owned(self.positions(is_wanted)?), is_wanted: &|_| true },
         })
     }
 
-    /// Like [`Self::live`], but the result may also have keys that aren't wanted.
-    pub fn index(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Cow<'_, Index>, ReadError> {
-        match &self.1 {
-            Some(all) => Ok(Cow::Borrowed(all)),
-            None => self
-                .newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then_some(entry.position)))
-                .map(Cow::Owned),
-        }
+    fn positions(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<ByKey<Position>, ReadError> {
+        self.newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then_some(entry.position)))
     }
 
     /// Passes each entry to `note`, the oldest first. Returns the note on the newest entry of each key, if it has one.
@@ -263,7 +273,7 @@ impl Database {
     pub(crate) fn for_each_live(&self, is_wanted: &dyn Fn(&[u8]) -> bool, visit: &mut Visit) -> Result<(), ReadError> {
         let live = self.index(is_wanted)?;
         self.for_each_change(&mut |entry| {
-            if live.get(entry.key) == Some(&entry.position) && is_wanted(entry.key) {
+            if live.get(entry.key) == Some(&entry.position) {
                 visit(entry)?;
             }
             Ok(())

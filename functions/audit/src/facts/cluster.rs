@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Reason, Source, Verification};
-use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, Volume, is_quorum};
+use etcd_backup_core::cluster::tags::DLM_POLICY;
+use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, SnapshotState, Volume, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
@@ -17,11 +18,12 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::facts::data::Data;
 use crate::model::cause::Cause;
+use crate::model::source::Source::{Groups, Records, Snapshots, Volumes};
 use crate::read::account::{Account, Listed};
 
 /// Two daily checks. An older one doesn't count, or a dead schedule would leave "restorable" standing for ever.
 /// Test: `clusters_that_could_not_be_restored`.
-pub const CHECKED_WITHIN: SignedDuration = SignedDuration::from_hours(48);
+pub const CHECK_VALID_FOR: SignedDuration = SignedDuration::from_hours(48);
 /// etcd-manager writes its control files when a new etcd has started, and an hour is an estimate for that. To write
 /// them by hand before then would keep etcd from starting (etcd-manager, `pkg/controller/controller.go`).
 const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
@@ -50,11 +52,14 @@ pub struct AuditedCluster<'a> {
     /// Whether no autoscaling group says that it should be switched off.
     wants_nodes: bool,
     pub data: Data,
+    /// Its backups that may be good, newest first.
+    pub backups: Vec<Backup>,
     /// Whether it may have backups that couldn't be listed.
     pub has_unlisted_backups: bool,
     /// Whether EC2 hasn't listed the volumes, although the autoscaling groups want nodes.
     pub has_unlisted_volumes: bool,
     pub records: Option<&'a Remembered>,
+    are_records_read: bool,
     /// Its restores, with an idle one as it will end.
     pub restores: Record<Restore>,
     /// The locks of all snapshots in the account.
@@ -76,15 +81,17 @@ impl<'a> AuditedCluster<'a> {
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
         let data =
             Data::new(&backups.since_deletion(), &listed.etcd, records.and_then(|records| records.check.as_ref()), now);
-        // While Auto Scaling doesn't answer, a cluster has its groups unless it was reported as deleted.
-        let sent = &account.memory.of(&Some(name.clone())).history.sent;
-        let was_deleted = sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
+        // While Auto Scaling doesn't answer, a cluster has its groups unless it may be one that was deleted.
+        let notes = account.memory.of(&Some(name.clone()));
+        let was_deleted = notes.history.sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
+        let may_have_groups = !account.has(Groups) && account.has(Records) && !was_deleted;
         let health = Health::of(&Observation {
             name: &name,
             volumes: all_volumes.clone(),
             etcd: &listed.etcd,
             nodes: &nodes,
-            has_groups: listed.desired_nodes.is_some() || account.groups_failure.is_some() && !was_deleted,
+            has_groups: listed.desired_nodes.is_some() || may_have_groups,
+            last_members: &notes.deadlines.keys().cloned().collect_vec(),
             listed_members: &data.members,
             state_store: &state_store,
             backups: &backups,
@@ -100,11 +107,12 @@ impl<'a> AuditedCluster<'a> {
             idle.foresee_end(&all_volumes.iter().copied().cloned().collect_vec(), health.state(), now);
         }
         let (etcd, locks) = (listed.etcd, &account.locks);
-        Self {
+        let mut cluster = Self {
             data,
+            backups: Vec::new(),
             wants_nodes: listed.desired_nodes != Some(0),
-            has_unlisted_backups: state_store.failure.is_some() || account.snapshots_failure.is_some(),
-            has_unlisted_volumes: account.volumes_failure.is_some() && listed.desired_nodes > Some(0),
+            has_unlisted_backups: state_store.failure.is_some() || !account.has(Snapshots),
+            has_unlisted_volumes: !account.has(Volumes) && listed.desired_nodes > Some(0),
             name,
             exists,
             etcd,
@@ -114,21 +122,20 @@ impl<'a> AuditedCluster<'a> {
             health,
             is_stopped,
             records,
+            are_records_read: account.has(Records),
             restores,
             locks,
             now,
-        }
+        };
+        cluster.backups = cluster.may_be_good(backups.all);
+        cluster
     }
 
-    /// Its backups that may be good, newest first. Keeping them for all clusters would take much memory.
-    ///
-    /// This leaves out those that are damaged, that EC2 is still writing, or whose name is in the future.
+    /// Leaves out the backups that are damaged, that EC2 is still writing, or whose name is in the future.
     /// An unread backup is left out if it is probably damaged or blank, or the table would show it as a fresh one.
     /// Tests: `backups_of_kops_only_look_fresh_if_they_may_be_good`, `with_a_stack`.
-    pub fn backups(&self) -> Vec<Backup> {
-        let mut all = Backups::default();
-        all.add(Backup::of_cluster(&self.etcd, &self.state_store.backup_stores));
-        let (mut backups, deleted_at) = (all.all, self.deleted_at());
+    fn may_be_good(&self, mut backups: Vec<Backup>) -> Vec<Backup> {
+        let deleted_at = self.deleted_at();
         let distrusts_kops = self.damaged_by_kops().is_some();
         let stays_blank = |id: &VolumeId| {
             let mut blank = self.health.all_members().filter(|member| member.fault == Some(VolumeFault::Blank));
@@ -183,6 +190,12 @@ impl<'a> AuditedCluster<'a> {
     /// The usable snapshots of a member, newest first.
     pub fn snapshots_of(&self, key: &MemberKey) -> &[&'a Snapshot] {
         self.etcd.snapshots.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// The newest snapshot by DLM from after a time that EC2 is still writing.
+    pub fn pending_by_dlm(&self, key: &MemberKey, after: Option<Timestamp>) -> Option<&'a Snapshot> {
+        let mut later = self.snapshots_of(key).iter().copied().take_while(|one| Some(one.started) > after);
+        later.find(|one| one.state == SnapshotState::Pending && one.tags.contains_key(DLM_POLICY))
     }
 
     /// The recorded result of reading a snapshot.
@@ -244,7 +257,7 @@ impl<'a> AuditedCluster<'a> {
 
     /// The latest end of a lock on a good snapshot.
     pub fn locked_until(&self, now: Timestamp) -> Option<Timestamp> {
-        let backups = self.backups();
+        let backups = &self.backups;
         let good = backups.iter().filter(|one| matches!(self.verification(&one.id), Some(Verification::Good(_))));
         good.filter_map(|backup| Some(self.lock(backup)?.until)).max().filter(|until| *until > now)
     }
@@ -306,8 +319,11 @@ impl<'a> AuditedCluster<'a> {
         last.is_none_or(|last| now.duration_since(last) > interval.saturating_mul(3))
     }
 
-    /// When the schedule of `restore` has last seen it switched off.
+    /// When the schedule of `restore` has last seen it switched off. Without the records, any new node may follow that.
     pub fn stopped_at(&self) -> Option<Timestamp> {
+        if !self.are_records_read {
+            return self.nodes.values().map(|node| node.launched).chain(self.attached_since(&MAIN.into())).max();
+        }
         self.records?.daily_run.latest()?.stopped_at
     }
 

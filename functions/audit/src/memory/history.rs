@@ -15,6 +15,8 @@ use crate::model::finding::{Kind, Severity};
 
 /// The schedule in template.yaml.
 pub const AUDITED_EVERY: SignedDuration = SignedDuration::from_mins(15);
+/// A schedule may fire twice. Audits that are closer together than this see the same moment, and count as one.
+const COUNTED_AFTER: SignedDuration = SignedDuration::from_mins(10);
 /// Some warnings come and go with the backups that the daily check has read. They would otherwise be sent again and again.
 const WARNING_REMEMBERED: SignedDuration = SignedDuration::from_hours(24);
 /// A critical finding is news again after so many audits without it.
@@ -27,6 +29,9 @@ pub struct History {
     pub seen: BTreeSet<FindingKey>,
     pub sent: Vec<Sent>,
     pub incident: Option<Incident>,
+    /// The time of the last audit that has changed any of this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    changed_at: Option<Timestamp>,
 }
 
 /// A finding that people were told of.
@@ -77,23 +82,23 @@ pub enum End {
     Excluded,
 }
 
-/// What the rule of a finding that was sent says now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reading {
+/// What the rule of a finding that was sent says now. Of several rules, the least counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Status {
     /// It is firing, or another finding has taken its place while the fault is known to last.
     Firing,
     /// It is firing, but has a new cause: the cluster was restored since it was sent.
     FiringAgain,
-    Clear,
     /// The rule lacks what it needs. The finding stays open.
     Unknown,
+    Clear,
 }
 
 /// What an audit knows about the subject of a history.
 pub trait Evidence {
     fn now(&self) -> Timestamp;
     fn found(&self) -> &BTreeSet<FindingKey>;
-    fn reading(&self, sent: &Sent) -> Reading;
+    fn status(&self, sent: &Sent) -> Status;
     /// How the incident ends if all its findings are clear.
     fn end_of(&self, incident: &Incident) -> Option<End>;
     /// Whether that end has to wait.
@@ -101,7 +106,7 @@ pub trait Evidence {
 }
 
 /// What an audit tells.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Changes {
     pub new: BTreeSet<FindingKey>,
     pub ended: Option<Incident>,
@@ -122,6 +127,28 @@ impl Sent {
 impl History {
     /// Adds an audit.
     pub fn add(&mut self, evidence: &impl Evidence) -> Changes {
+        if self.has_just_changed(evidence.now()) {
+            return Changes::default();
+        }
+        let before = self.clone();
+        let changes = self.advance(evidence);
+        if *self != before {
+            self.changed_at = Some(evidence.now());
+        }
+        changes
+    }
+
+    /// Whether a finding of this time was sent, or would be now.
+    pub fn is_confirmed(&self, key: &FindingKey, now: Timestamp) -> bool {
+        self.sent.iter().any(|sent| (sent.key == *key || stands_for(&sent.key, key)) && sent.unseen < UNSEEN_MAX)
+            || !self.has_just_changed(now) && self.unsent(&self.seen).iter().any(|before| confirms(key, before))
+    }
+
+    fn has_just_changed(&self, now: Timestamp) -> bool {
+        self.changed_at.is_some_and(|at| now < at + COUNTED_AFTER)
+    }
+
+    fn advance(&mut self, evidence: &impl Evidence) -> Changes {
         let (found, now) = (evidence.found(), evidence.now());
         let mut last = mem::replace(&mut self.seen, found.clone());
         self.learn_causes(found);
@@ -129,22 +156,22 @@ impl History {
         // A finding that is clear is forgotten, so it is news again if it returns.
         let mut is_open = false;
         self.sent.retain_mut(|sent| {
-            let (reading, was_clear_since) = (evidence.reading(sent), sent.clear_since);
-            sent.clear_since = (reading == Reading::Clear).then(|| was_clear_since.unwrap_or(now));
-            is_open |= sent.key.is_critical() && reading != Reading::Clear;
-            let unseen = if reading == Reading::Firing { 0 } else { UNSEEN_MAX.min(sent.unseen + 1) };
+            let (status, was_clear_since) = (evidence.status(sent), sent.clear_since);
+            sent.clear_since = (status == Status::Clear).then(|| was_clear_since.unwrap_or(now));
+            is_open |= sent.key.is_critical() && status != Status::Clear;
+            let unseen = if status == Status::Firing { 0 } else { UNSEEN_MAX.min(sent.unseen + 1) };
             let may_have_ended = mem::replace(&mut sent.unseen, unseen) == UNSEEN_MAX;
-            match (reading, sent.key.severity) {
-                (Reading::FiringAgain, _) => {
+            match (status, sent.key.severity) {
+                (Status::FiringAgain, _) => {
                     last.remove(&sent.key);
                     false
                 }
                 // An alert may come twice, but a second outage must not hide behind a time of blindness.
-                (Reading::Firing, Severity::Critical) => !may_have_ended,
-                (Reading::Firing | Reading::Unknown, _) => true,
-                (Reading::Clear, _) if sent.key.cause == Some(Cause::Any) => false,
-                (Reading::Clear, Severity::Critical) => was_clear_since.is_none(),
-                (Reading::Clear, Severity::Warning) => {
+                (Status::Firing, Severity::Critical) => !may_have_ended,
+                (Status::Firing | Status::Unknown, _) => true,
+                (Status::Clear, _) if sent.key.cause == Some(Cause::Any) => false,
+                (Status::Clear, Severity::Critical) => was_clear_since.is_none(),
+                (Status::Clear, Severity::Warning) => {
                     now + AUDITED_EVERY < was_clear_since.unwrap_or(now) + WARNING_REMEMBERED
                 }
             }
@@ -213,7 +240,7 @@ mod tests {
     }
 
     /// An audit as a word: its findings, `.` if there are none, `?` if the rules can't tell, `-` if only the end of the
-    /// incident is in doubt, `x` if it gives up, and `^` after a restore.
+    /// incident is in doubt, `x` if it gives up, `^` after a restore, and `=` if it is a minute after the one before.
     struct Word<'a>(&'a str, BTreeSet<FindingKey>, Timestamp);
 
     impl Evidence for Word<'_> {
@@ -225,12 +252,12 @@ mod tests {
             &self.1
         }
 
-        fn reading(&self, sent: &Sent) -> Reading {
+        fn status(&self, sent: &Sent) -> Status {
             match self.1.contains(&sent.key) {
-                true if self.0.contains('^') => Reading::FiringAgain,
-                true => Reading::Firing,
-                false if self.0.contains('?') => Reading::Unknown,
-                false => Reading::Clear,
+                true if self.0.contains('^') => Status::FiringAgain,
+                true => Status::Firing,
+                false if self.0.contains('?') => Status::Unknown,
+                false => Status::Clear,
             }
         }
 
@@ -249,16 +276,18 @@ mod tests {
 
     /// What each audit sends. `+` is RESOLVED.
     fn sent(mut history: History, audits: &str) -> String {
-        let audit = |(number, word): (i32, &str)| {
+        let mut now = Timestamp::UNIX_EPOCH;
+        let audit = |word: &str| {
+            now += if word.contains('=') { SignedDuration::from_mins(1) } else { AUDITED_EVERY };
             let found = word.chars().filter(|letter| letter.is_alphabetic() && *letter != 'x').map(key).collect();
-            let changes = history.add(&Word(word, found, Timestamp::UNIX_EPOCH + AUDITED_EVERY * number));
+            let changes = history.add(&Word(word, found, now));
             history = serde_json::from_value(serde_json::json!(history)).unwrap();
             let ends = changes.ended.iter().map(|one| if one.end == Some(End::Resolved) { '+' } else { 'x' });
             let new = "wAB".chars().filter(|letter| changes.new.contains(&key(*letter)));
             let told = String::from_iter(new.chain(ends));
             if told.is_empty() { ".".to_owned() } else { told }
         };
-        Vec::from_iter((0..).zip(audits.split(' ')).map(audit)).join(" ")
+        Vec::from_iter(audits.split(' ').map(audit)).join(" ")
     }
 
     #[test]
@@ -281,6 +310,9 @@ mod tests {
             ("A A ? A^ A A . .", ". A . . A . . +"),
             ("A A A^ . .", ". A . . +"),
             ("A A . ? . . .", ". A . . . + ."),
+            // A schedule that fires twice confirms nothing, and ends nothing.
+            ("A A= . .", ". . . ."),
+            ("A A= A . .= A", ". . A . . ."),
             // Warnings get no RESOLVED, and don't delay it.
             ("w w . . w w .", ". w . . . . ."),
             ("Aw Aw w w w", ". wA . + ."),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::model::finding::{Kind, Severity};
-use crate::model::source::Source;
+use crate::model::source::Watched;
 
 /// Tells the findings of one kind apart. A finding with another cause is sent again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub enum Cause {
     Any,
 
     /// The stack can't read a source.
-    Blind(Source),
+    Blind(Watched),
 
     // Volumes
     AllVolumes,
@@ -45,6 +45,7 @@ pub enum Cause {
     MissedRun(Timestamp),
     ManyMissedRuns(ScheduleKind),
     Orphans,
+    Pending,
     Surplus(ScheduleKind),
 
     // The DLM policy
@@ -134,10 +135,11 @@ impl FindingKey {
         let title = match (self.kind, self.severity, &self.cause) {
             (.., Some(Cause::Blind(source))) => source.title(),
             (.., Some(Cause::OldData)) => "no good new backups",
-            (Kind::NotRestorable, Severity::Critical, Some(Cause::NoCheck)) => Source::Checks.title(),
+            (Kind::NotRestorable, Severity::Critical, Some(Cause::NoCheck)) => Watched::Checks.title(),
             (Kind::NotRestorable, Severity::Warning, _) => "restore check needs attention",
             (Kind::StateStoreUnsafe, Severity::Warning, _) => "state store needs attention",
             (Kind::SnapshotMissing, _, Some(Cause::HourlyRuns)) => "snapshots have stopped",
+            (Kind::SnapshotMissing, _, Some(Cause::Pending)) => "snapshots are still pending",
             (Kind::EtcdWarning, _, Some(Cause::EtcdFull)) => "etcd is full",
             (Kind::EtcdWarning, Severity::Critical, _) => "etcd is down",
             (kind, ..) => kind.into(),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::Volume;
-use etcd_backup_core::cluster::tags::owner;
 use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
 use itertools::Itertools;
@@ -110,6 +109,9 @@ pub struct Finding {
     /// Whether a restore would fail because of this, whatever the latest check has found.
     #[serde(skip)]
     pub is_obstacle: bool,
+    /// Whether it is left out beside an obstacle, because it probably repeats that.
+    #[serde(skip)]
+    pub yields_to_obstacle: bool,
     /// Whether etcd's data is gone, or may be.
     #[serde(skip)]
     pub is_data_loss: bool,
@@ -137,6 +139,7 @@ impl Finding {
             cause: None,
             is_cause_shared: false,
             is_obstacle: false,
+            yields_to_obstacle: false,
             is_data_loss: false,
             evidence_at: None,
             events: Vec::new(),
@@ -214,7 +217,7 @@ impl Finding {
     /// Adds a volume, its cluster and its member.
     pub fn of_volume(mut self, volume: &Volume) -> Self {
         self.volume_id = Some(volume.id.clone());
-        match owner(&volume.tags) {
+        match volume.tags.owner() {
             Some((cluster, key)) => self.of_cluster(&cluster).of_member(&key),
             None => self,
         }
@@ -260,7 +263,7 @@ fn next_steps(all: &[&Finding]) -> Advice {
 
 /// `vol-0a (main/a of k8s.mycompany.tld)`
 pub fn described(volume: &Volume) -> String {
-    match owner(&volume.tags) {
+    match volume.tags.owner() {
         Some((cluster, key)) => format!("{} ({key} of {cluster})", volume.id),
         None => volume.id.to_string(),
     }

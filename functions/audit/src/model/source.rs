@@ -4,22 +4,61 @@ use serde::{Deserialize, Serialize};
 
 use super::finding::Kind;
 
-/// Something that the stack needs to notice a loss. The audit's records have these names.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+/// Something that an audit reads, and may lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
+    // Of the account
     Volumes,
     Snapshots,
     Groups,
     Dlm,
     Records,
-    /// The checks and hourly reads of a cluster.
+    /// Whether the promised snapshots that EC2 hasn't listed are gone.
+    Deletions,
+    /// Whether the alerts arrive.
+    Channel,
+    Locks,
+    Versioning,
+
+    // Of each cluster
+    StateStore,
+    Keys,
+    Spec,
+    /// The control-plane nodes. They are only read if a volume isn't attached.
+    Nodes,
+    /// The checks and hourly reads of the function `restore`.
+    Checks,
+}
+
+/// A source without which the stack may miss any loss. The audit's records have these names.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Watched {
+    Volumes,
+    Snapshots,
+    Groups,
+    Dlm,
+    Records,
     Checks,
     /// The URL of the state store that has a cluster's files.
     StateStore(String),
 }
 
-impl Source {
+impl Watched {
+    pub const OF_ACCOUNT: [Self; 5] = [Self::Volumes, Self::Snapshots, Self::Groups, Self::Dlm, Self::Records];
+
+    pub fn source(&self) -> Source {
+        match self {
+            Self::Volumes => Source::Volumes,
+            Self::Snapshots => Source::Snapshots,
+            Self::Groups => Source::Groups,
+            Self::Dlm => Source::Dlm,
+            Self::Records => Source::Records,
+            Self::Checks => Source::Checks,
+            Self::StateStore(_) => Source::StateStore,
+        }
+    }
+
     pub fn title(&self) -> &'static str {
         match self {
             Self::Volumes => "volumes can't be listed",

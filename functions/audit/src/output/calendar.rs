@@ -19,8 +19,8 @@ use maud::{Markup, PreEscaped, html};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::finding::Finding;
 use crate::output::summary::ClusterSummary;
+use crate::output::unchecked;
 use crate::rules::Results;
-use crate::rules::unchecked;
 use crate::rules::verdict::Verdict;
 use crate::track::Context;
 use crate::track::runs::{Runs, lacks_too_many};
@@ -144,7 +144,7 @@ fn cluster_rows(
     runs: &[Timestamp],
 ) -> Markup {
     let summary = ClusterSummary::new(context, cluster, verdict);
-    let mut of_kops = cluster.backups();
+    let mut of_kops = cluster.backups.clone();
     of_kops.retain(|backup| backup.source == Source::StateStore);
     html! {
         tbody {

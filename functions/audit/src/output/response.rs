@@ -10,10 +10,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::model::finding::{Finding, Severity};
+use crate::model::source::Source::Dlm;
 use crate::output::summary::ClusterSummary;
+use crate::output::unchecked;
 use crate::rules::Results;
 use crate::rules::surplus::possibly_lost;
-use crate::rules::unchecked;
 use crate::track::Context;
 
 /// The result of an audit.
@@ -116,7 +117,7 @@ fn orphaned_snapshots(context: &Context, findings: &[Finding]) -> OrphanedSnapsh
     let lost = possibly_lost(findings);
     let is_needed = |tags: &Tags| !lost.is_empty() && cluster_of(tags).is_some_and(|cluster| lost.contains(&cluster));
     let mut orphaned = Vec::from_iter(context.orphans.values().flatten());
-    orphaned.retain(|(one, _)| context.account.dlm_failure.is_none() && !is_needed(&one.tags));
+    orphaned.retain(|(one, _)| context.account.has(Dlm) && !is_needed(&one.tags));
     OrphanedSnapshots {
         count: orphaned.len(),
         clusters: context.expired_orphans.keys().filter(|name| !lost.contains(name)).cloned().collect(),

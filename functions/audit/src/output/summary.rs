@@ -59,7 +59,7 @@ impl ClusterSummary {
         let now = context.now;
         let state = cluster.health.state();
         let restore = cluster.last_restore().filter(|restore| restore.is_unfinished() && state.is_down());
-        let backups = cluster.backups();
+        let backups = &cluster.backups;
         let replica = context.account.replicas.get(&cluster.name);
         Self {
             cluster: cluster.name.clone(),

@@ -6,8 +6,8 @@ use etcd_backup_aws::control_plane::{self, ControlPlane};
 use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
 use etcd_backup_aws::{Aws, ec2, locks, s3};
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, Tags, WRITTEN_FOR, cluster_of, owner};
-use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, WRITTEN_FOR};
+use etcd_backup_core::cluster::{Cluster, ResourceTags, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag};
 use etcd_backup_core::dlm::DuplicateTag;
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_core::health::awaits_etcd_tag;
@@ -15,12 +15,13 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state_store::{BACKUP, StateStore};
+use etcd_backup_core::state_store::StateStore;
 use etcd_backup_records::{Records, RecordsError, Remembered};
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::memory::Memory;
+use crate::model::source::Source;
 use crate::read::bounded::each;
 use crate::read::channel::Channel;
 use crate::read::replica::Replica;
@@ -34,9 +35,9 @@ const AUDITED_AFTER_DELETION: SignedDuration = SignedDuration::from_hours(4 * 24
 pub struct Account {
     /// The clusters to audit. If it is empty, all are.
     pub named: BTreeSet<ClusterName>,
+    /// The sources of the account that could not be read. Their fields are empty.
+    pub failures: BTreeMap<Source, AwsError>,
     pub policies: Policies,
-    /// Why the DLM policies are unknown.
-    pub dlm_failure: Option<AwsError>,
     /// The tags that stop the working policy. They are from all volumes, even if only some clusters are audited.
     pub duplicate_tags: Vec<DuplicateTag>,
     /// Whether the working policy misses an etcd volume of any cluster, even if only some clusters are audited.
@@ -45,31 +46,19 @@ pub struct Account {
     pub dlm_stop: Option<Stop>,
     /// The etcd volumes, all other volumes that DLM takes snapshots of, and those that restores created or replaced.
     pub volumes: Vec<Volume>,
-    /// Why the volumes are unknown.
-    pub volumes_failure: Option<AwsError>,
     /// The snapshots of etcd volumes, and all other snapshots that DLM took.
     pub snapshots: Vec<Snapshot>,
-    /// Why the snapshots are unknown.
-    pub snapshots_failure: Option<AwsError>,
     pub locks: Locks,
-    /// Why the locks are unknown.
-    pub locks_failure: Option<AwsError>,
     /// All clusters that have autoscaling groups of control-plane nodes, and how many nodes those should have.
     ///
     /// Nothing else may be left of a lost cluster.
     pub with_control_plane: BTreeMap<ClusterName, i32>,
-    /// Why the autoscaling groups are unknown.
-    pub groups_failure: Option<AwsError>,
     /// The records of restores and checks, and what is known about backups.
     pub records: BTreeMap<ClusterName, Remembered>,
-    /// Why the records are unknown.
-    pub records_failure: Option<AwsError>,
     /// What earlier audits have noted.
     pub memory: Memory,
     /// Why that is unknown.
     pub memory_failure: Option<RecordsError>,
-    /// Why it is unknown whether the promised snapshots that EC2 hasn't listed are gone.
-    pub absences_failure: Option<AwsError>,
     pub state_stores: BTreeMap<ClusterName, StateStore>,
     /// Only for the clusters whose state store has one in the setting `Replica`.
     pub replicas: BTreeMap<ClusterName, Result<Replica, AwsError>>,
@@ -133,7 +122,7 @@ fn was_checked_lately(records: &Remembered, now: Timestamp) -> bool {
 
 /// Whether a volume shows that its cluster exists, even without an etcd tag, as in the middle of a restore.
 fn is_sign_of_cluster(volume: &Volume) -> bool {
-    awaits_etcd_tag(volume) || volume.attachment.is_some() && owner(&volume.tags).is_some()
+    awaits_etcd_tag(volume) || volume.attachment.is_some() && volume.tags.owner().is_some()
 }
 
 impl Account {
@@ -154,16 +143,22 @@ impl Account {
         if !named.is_empty() {
             account.retain_clusters(named);
         }
-        if account.ec2_failure().is_none() {
-            account.absences_failure = account.add_unlisted_snapshots(aws, now).await.err();
+        if account.ec2_failure().is_none()
+            && let Err(error) = account.add_unlisted_snapshots(aws, now).await
+        {
+            account.failures.insert(Source::Deletions, error);
         }
-        let has_volumes = account.volumes_failure.is_none();
+        let has_volumes = account.has(Source::Volumes);
         let mut clusters = account.clusters(now);
         clusters.retain(|name, listed| !listed.is_off() && (listed.exists(now) || named.contains(name)));
         let incomplete =
             clusters.iter().filter(|(_, listed)| has_volumes && listed.lacks_volume()).map(|(name, _)| name);
         let (state_stores, control_planes) = tokio::join!(
-            each(clusters.keys().map(async |name| (name.clone(), read_state_store(aws, settings, name, now).await))),
+            each(
+                clusters
+                    .keys()
+                    .map(async |name| (name.clone(), state_store::read_with_specs(aws, settings, name).await))
+            ),
             each(incomplete.map(async |name| (name.clone(), control_plane::read_by_cluster_tags(aws, name).await))),
         );
         account.state_stores = state_stores.into_iter().collect();
@@ -199,8 +194,8 @@ impl Account {
         let etcd = format!("{ETCD}*");
         // Without the policies, everything else can still be checked.
         let policies = dlm::policies(aws).await;
-        let dlm_failure = policies.as_ref().err().cloned();
-        let policies = policies.unwrap_or_default();
+        let mut failures = BTreeMap::new();
+        let policies = or_empty(policies, Source::Dlm, &mut failures);
         let of_policies = chain!(&policies.ours, &policies.others).flat_map(|policy| dlm::target_keys(&policy.details));
         let of_settings = settings.target_tags.iter().map(|(key, _)| key.as_str());
         let volumes = ec2::has_tag_key(
@@ -218,28 +213,24 @@ impl Account {
             Memory::read(table),
         );
         // A loss must also be told while the table can't be read.
-        let ((records, alerts), records_failure) = match records {
-            Err(RecordsError::Aws(error)) => (Default::default(), Some(error)),
-            records => (records?, None),
+        let (records, alerts) = match records {
+            Err(RecordsError::Aws(error)) => or_empty(Err(error), Source::Records, &mut failures),
+            records => records?,
         };
         let mut account = Self {
             policies,
-            dlm_failure,
-            volumes_failure: volumes.as_ref().err().cloned(),
-            volumes: volumes.unwrap_or_default(),
-            snapshots_failure: snapshots.as_ref().err().cloned(),
-            snapshots: snapshots.unwrap_or_default(),
-            locks_failure: locks.as_ref().err().cloned(),
-            locks: locks.unwrap_or_default(),
-            groups_failure: with_control_plane.as_ref().err().cloned(),
-            with_control_plane: with_control_plane.unwrap_or_default(),
+            volumes: or_empty(volumes, Source::Volumes, &mut failures),
+            snapshots: or_empty(snapshots, Source::Snapshots, &mut failures),
+            locks: or_empty(locks, Source::Locks, &mut failures),
+            with_control_plane: or_empty(with_control_plane, Source::Groups, &mut failures),
             records,
-            records_failure,
+            failures,
             ..Self::default()
         };
-        let alerts = match account.records_failure {
-            Some(_) if memory.is_ok() => Memory::read_each(table, account.clusters(now).into_keys().collect()).await,
-            _ => Ok(alerts),
+        let alerts = if account.has(Source::Records) || memory.is_err() {
+            Ok(alerts)
+        } else {
+            Memory::read_each(table, account.clusters(now).into_keys().collect()).await
         };
         match memory.and_then(|memory| Ok(memory.with_clusters(alerts?))) {
             Ok(memory) => account.memory = memory,
@@ -269,7 +260,7 @@ impl Account {
 
     /// Removes all resources that don't belong to these clusters.
     pub fn retain_clusters(&mut self, named: &BTreeSet<ClusterName>) {
-        let is_wanted = |tags: &Tags| belongs_to(tags).is_some_and(|cluster| named.contains(&cluster));
+        let is_wanted = |tags: &ResourceTags| belongs_to(tags).is_some_and(|cluster| named.contains(&cluster));
         self.volumes.retain(|volume| is_wanted(&volume.tags));
         // A snapshot may lack the tags of its volume.
         let volumes = BTreeSet::from_iter(self.volumes.iter().map(|volume| &volume.id));
@@ -301,14 +292,19 @@ impl Account {
         names.into_iter().map(listed).collect()
     }
 
+    /// Whether a source of the account was read.
+    pub fn has(&self, source: Source) -> bool {
+        !self.failures.contains_key(&source)
+    }
+
     /// Why the volumes or the snapshots are unknown. Most rules need both.
     pub fn ec2_failure(&self) -> Option<&AwsError> {
-        self.volumes_failure.as_ref().or(self.snapshots_failure.as_ref())
+        self.failures.get(&Source::Volumes).or(self.failures.get(&Source::Snapshots))
     }
 
     /// Whether a cluster that isn't listed may still exist.
     pub fn may_miss_clusters(&self) -> bool {
-        self.ec2_failure().is_some() || self.groups_failure.is_some() || self.records_failure.is_some()
+        self.ec2_failure().is_some() || !self.has(Source::Groups) || !self.has(Source::Records)
     }
 
     /// Our DLM policy, in whichever state it is.
@@ -338,7 +334,7 @@ impl Account {
     /// Whether a finding says that DLM takes no snapshots: `policy_missing`, or `volume_tag_wrong` for a duplicate tag.
     pub fn is_dlm_stopped(&self) -> bool {
         let has_no_policy = self.working_policy().is_none_or(|policy| policy.state != ENABLED);
-        has_no_policy && self.dlm_failure.is_none() || self.dlm_stop.is_some() || !self.duplicate_tags.is_empty()
+        has_no_policy && self.has(Source::Dlm) || self.dlm_stop.is_some() || !self.duplicate_tags.is_empty()
     }
 
     /// Whether our DLM policy has taken a snapshot.
@@ -351,18 +347,12 @@ impl Account {
     }
 }
 
-/// Outside `main`, no rule needs another backup than the newest, and the others would take much memory.
-async fn read_state_store(aws: &Aws, settings: &Settings, name: &ClusterName, now: Timestamp) -> StateStore {
-    let mut store = state_store::read_with_specs(aws, settings, name).await;
-    for other in store.backup_stores.iter_mut().filter(|one| !one.etcd_cluster.is_main()) {
-        if let Some(newest) = other.newest_backup(now).map(|backup| format!("{}{BACKUP}", backup.id)) {
-            other.files.retain(|file| !file.ends_with(BACKUP) || *file == newest);
-        }
-    }
-    store
+/// What a source has given. If it has failed, this notes that.
+fn or_empty<T: Default>(read: Result<T, AwsError>, source: Source, failures: &mut BTreeMap<Source, AwsError>) -> T {
+    read.map_err(|error| failures.insert(source, error)).unwrap_or_default()
 }
 
 /// The cluster of a volume or snapshot, even if it is no member's.
-pub fn belongs_to(tags: &Tags) -> Option<ClusterName> {
-    owner(tags).map(|(cluster, _)| cluster).or_else(|| cluster_of(tags))
+pub fn belongs_to(tags: &ResourceTags) -> Option<ClusterName> {
+    tags.owner().map(|(cluster, _)| cluster).or_else(|| tags.cluster())
 }

@@ -5,7 +5,9 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::format::utc;
 use jiff::SignedDuration;
 
+use super::rule::Rule;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::Channel;
 use crate::track::Context;
 
 /// After a deployment, people have this time to confirm the subscription.
@@ -15,7 +17,11 @@ const RESENT_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 const HOW_TO_CONFIRM: &str = "Copy the link in the e-mail from AWS, don't click it, and paste it into \"Confirm \
     subscription\" in the SNS console.";
 
-pub fn subscriber_missing(context: &Context) -> Option<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![Rule::of_account(Kind::SubscriberMissing, &[], subscriber_missing).to_clear(&[Channel])]
+}
+
+fn subscriber_missing(context: &Context) -> Option<Finding> {
     let (account, topic) = (context.account, context.settings.alert_topic_arn.as_ref()?);
     let critical = |message: String, step: Advice| Some(Finding::critical(Kind::SubscriberMissing, message, step));
     let (message, next_step) = match account.channel.subscribers {

@@ -1,30 +1,63 @@
 //! The rules about the snapshots that DLM owes now. `track` decides when they are late.
 
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, owner};
+use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume};
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::ledger::Run;
 
+use super::rule::{EC2, Open, Rule};
 use super::snapshot_tags::tags_hide_snapshot;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::deadline::Deadline;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind, Severity};
+use crate::model::source::Source::Dlm;
 use crate::track::Context;
 
 const FIND_THE_CAUSE: &str = "To find the cause, look in CloudTrail for failed calls of CreateSnapshot.";
 
-pub fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![Rule::of_cluster(Kind::SnapshotMissing, EC2, snapshot_missing).lasting_if(is_still_late)]
+}
+
+/// Whether a member still waits for a snapshot, even if it has no volume or another finding says why.
+fn is_still_late(Open { context, cluster, key, .. }: &Open) -> bool {
+    context.tracked(cluster).deadlines.iter().any(|(member, deadline)| {
+        let is_meant = key.is_at(member) && (member.is_main() || !key.is_critical());
+        is_meant && (deadline.is_passed || deadline.has_stopped && !key.is_critical())
+    })
+}
+
+/// Whether a finding that [`with_effect`] has made critical may only be hidden, as by a policy that is gone.
+pub fn has_effect(Open { context, cluster, key, .. }: &Open) -> bool {
+    let mut deadlines = context.tracked(cluster).deadlines.iter();
+    key.is_critical()
+        && (context.is_dlm_stopped || !context.account.has(Dlm))
+        && deadlines.any(|(member, deadline)| member.is_main() && deadline.is_late(context.now))
+}
+
+fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let findings = cluster.etcd.volumes.iter().filter_map(|(key, volumes)| {
-        let deadline = context.tracked(cluster).deadlines.get(key).filter(|one| one.is_passed || one.has_stopped)?;
-        // Another finding says why.
-        if !context.is_served(volumes[0]) || tags_hide_snapshot(context, volumes[0]) {
+        let deadline = context.tracked(cluster).deadlines.get(key)?;
+        let pending = cluster.pending_by_dlm(key, deadline.last).filter(|_| deadline.is_late(context.now));
+        let is_due = deadline.is_passed || deadline.has_stopped || pending.is_some();
+        // Another finding may say why.
+        if !is_due || !context.is_served(volumes[0]) || tags_hide_snapshot(context, volumes[0]) {
             return None;
         }
         let finding = if deadline.is_passed {
             deadline_passed(context, cluster, key, deadline)
+        } else if let Some(pending) = pending.filter(|_| !deadline.has_stopped) {
+            let (id, at) = (&pending.id, utc(pending.started));
+            let message = format!(
+                "The snapshot {id} of {key} of {} from {at} is still pending. {}",
+                cluster.name,
+                latest(deadline)
+            );
+            Finding::warning(Kind::SnapshotMissing, message, "This ends when EC2 has completed it.")
+                .with_shared_cause(Cause::Pending)
         } else {
             let message = format!(
                 "Snapshots of {key} of {} have stopped: DLM has missed at least three hourly runs in a row. {}",
@@ -90,7 +123,7 @@ pub fn with_effect<'a>(
     volumes: impl IntoIterator<Item = &'a Volume>,
 ) -> Finding {
     let affected = volumes.into_iter().filter_map(|volume| {
-        let (name, key) = owner(&volume.tags)?;
+        let (name, key) = volume.tags.owner()?;
         let deadline =
             context.tracked(context.clusters.get(&name)?).deadlines.get(&key).filter(|one| one.is_late(context.now))?;
         tags_hide_snapshot(context, volume).then_some((name, key, deadline))

@@ -13,10 +13,12 @@ use etcd_backup_core::shell::ShellCommand;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
+use super::rule::Rule;
 use super::volumes::{open_question, remove_from_cluster};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::Volumes;
 use crate::track::Context;
 
 /// One run of kops or Terraform creates its volumes within this time (an estimate).
@@ -27,6 +29,10 @@ const NEW_FOR: SignedDuration = SignedDuration::from_hours(24);
 const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
 /// A snapshot without data only shows for this long that its volume is blank.
 const BLANK_FOR: SignedDuration = SignedDuration::from_mins(30);
+
+pub fn rules() -> Vec<Rule> {
+    vec![Rule::of_cluster(Kind::VolumeDuplicated, &[Volumes], volume_duplicated)]
+}
 
 /// What speaks against a volume, the mildest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -51,7 +57,7 @@ struct Choice<'a> {
     awaits_snapshot: bool,
 }
 
-pub fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let duplicated = cluster.etcd.volumes.iter().filter(|(_, volumes)| volumes.len() > 1);
     let is_open = |(key, volumes): (&MemberKey, &Vec<&Volume>)| {
         volumes.iter().any(|volume| Choice::new(cluster, key, volume, context.now).awaits_snapshot)

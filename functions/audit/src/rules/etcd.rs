@@ -12,10 +12,12 @@ use etcd_backup_core::shell::ShellCommand;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
+use super::rule::Rule;
 use super::volumes::remove_from_cluster;
 use crate::facts::cluster::{AuditedCluster, BOOTED_WITHIN};
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::{Records, Snapshots, Volumes};
 use crate::track::Context;
 
 /// A member whose Leases are this much older than the others' is cut off, and the next failure costs the quorum. A
@@ -29,6 +31,18 @@ const REPLICATED_WITHIN: SignedDuration = SignedDuration::from_secs(5);
 const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
 /// etcd's quota unless kops's spec has another one (<https://etcd.io/docs/v3.5/dev-guide/limit/>).
 const QUOTA_BYTES: u64 = 2 << 30;
+
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Records], members_only_listed)
+            .owning(|key| !key.is_critical()),
+        Rule::of_cluster(Kind::EtcdWarning, &[Records], |_, cluster| etcd_is_full(cluster))
+            .owning(|key| key.cause == Some(Cause::EtcdFull))
+            .until_cluster_is_back(),
+        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Records], etcd_warning)
+            .owning(|key| !key.is_critical()),
+    ]
+}
 
 /// A good snapshot of a member's present volume.
 #[derive(Clone, Copy)]
@@ -92,8 +106,8 @@ impl Read<'_> {
 /// The newest backup that was read, or the one that the check has chosen, has etcd's alarm `NOSPACE`.
 ///
 /// kops goes on making good backups then. Test: `test_the_alarm_nospace_is_critical_until_a_backup_lacks_it`.
-pub fn etcd_is_full(cluster: &AuditedCluster) -> Option<Finding> {
-    let backups = cluster.backups();
+fn etcd_is_full(cluster: &AuditedCluster) -> Option<Finding> {
+    let backups = &cluster.backups;
     let newest = backups.iter().find_map(|backup| match cluster.verification(&backup.id)? {
         Verification::Good(metadata) => Some((backup, metadata)),
         _ => None,
@@ -110,7 +124,7 @@ pub fn etcd_is_full(cluster: &AuditedCluster) -> Option<Finding> {
     Some(Finding::critical(Kind::EtcdWarning, message, next_step).with_cause(Cause::EtcdFull).shown_at(backup.at))
 }
 
-pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let name = &cluster.name;
     let mut all = Vec::new();
     for (key, volumes) in cluster.etcd.volumes.iter().filter(|(key, _)| key.is_main()) {
@@ -141,7 +155,7 @@ pub fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
 /// etcd counts members for its quorum that kops has removed, and whose volumes are gone.
 ///
 /// The backup must be from after kops's spec or an audit has shown that. Somebody may have removed them since.
-pub fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let (name, members) = (&cluster.name, cluster.only_listed_members());
     let listed_at = cluster.data.good_at.filter(|_| !members.is_empty() && cluster.is_running())?;
     let noticed_at = context.account.memory.of(&Some(name.clone())).only_listed_since;

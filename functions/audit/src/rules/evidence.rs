@@ -2,27 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
-use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::state::ClusterState;
-use etcd_backup_core::state_store::{BackupStore, Files};
+use etcd_backup_core::state_store::BackupStore;
 use jiff::Timestamp;
 
+use super::rule::{EC2, Open, Rule};
+use super::{Results, doubts};
 use crate::facts::cluster::AuditedCluster;
-use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Reading, Sent};
-use crate::model::cause::{Cause, FindingKey};
-use crate::model::finding::{Finding, Kind};
-use crate::rules::unchecked;
+use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Sent, Status};
+use crate::model::Subject;
+use crate::model::cause::FindingKey;
+use crate::model::finding::Finding;
+use crate::model::source::Source::{Checks, Nodes};
 use crate::rules::verdict::Verdict;
-use crate::rules::{AGE_ALLOWED, Results};
 use crate::track::Context;
-use crate::track::sources;
 
 /// The evidence about a cluster, or about the account.
 pub struct Audited<'a> {
     context: &'a Context<'a>,
     results: &'a Results,
-    name: Option<&'a ClusterName>,
+    rules: &'a [Rule],
+    subject: &'a Subject,
     symptoms: &'a [&'a Finding],
     found: BTreeSet<FindingKey>,
 }
@@ -31,14 +32,15 @@ impl<'a> Audited<'a> {
     pub fn new(
         context: &'a Context,
         results: &'a Results,
-        name: Option<&'a ClusterName>,
+        rules: &'a [Rule],
+        subject: &'a Subject,
         symptoms: &'a [&'a Finding],
     ) -> Self {
-        Self { context, results, name, symptoms, found: symptoms.iter().flat_map(|one| one.keys()).collect() }
+        Self { context, results, rules, subject, symptoms, found: symptoms.iter().flat_map(|one| one.keys()).collect() }
     }
 
     fn cluster(&self) -> Option<&'a AuditedCluster<'a>> {
-        self.context.clusters.get(self.name?)
+        self.context.clusters.get(self.subject.as_ref()?)
     }
 
     /// Whether a restore has finished since a finding was sent, and something newer than that restore shows it.
@@ -52,58 +54,41 @@ impl<'a> Audited<'a> {
         own.any(|finding| finding.evidence_at.is_none_or(|at| at > restored_at))
     }
 
-    /// Whether a member still waits for a snapshot, even if it has no volume or another finding says why.
-    fn is_still_late(&self, key: &FindingKey) -> bool {
-        let mut deadlines = self.cluster().into_iter().flat_map(|cluster| &self.context.tracked(cluster).deadlines);
-        key.kind == Kind::SnapshotMissing
-            && deadlines.any(|(member, deadline)| {
-                let is_meant = key.is_at(member) && (member.is_main() || !key.is_critical());
-                is_meant && (deadline.is_passed || deadline.has_stopped && !key.is_critical())
-            })
+    fn rules_of<'k>(&'k self, key: &'k FindingKey) -> impl Iterator<Item = &'k Rule> {
+        self.rules.iter().filter(move |rule| rule.owns(self.subject, key))
     }
 
-    /// Whether the rule of a finding that isn't firing lacks what it needs to say that the fault is gone.
-    fn is_unknown(&self, Sent { key, since, .. }: &Sent) -> bool {
-        let account = self.context.account;
-        if let Some(Cause::Blind(source)) = &key.cause {
-            return !sources::is_clear(self.context, &self.name.cloned(), source);
-        }
-        let lacks_channel = key.kind == Kind::SubscriberMissing && account.channel.read_failure.is_some();
-        if lacks_channel || account.ec2_failure().is_some() || account.groups_failure.is_some() {
-            return true;
-        }
-        let lacks_records = account.records_failure.is_some();
-        let Some(cluster) = self.cluster() else {
-            return if self.name.is_some() { lacks_records } else { account.dlm_failure.is_some() };
+    /// Whether a finding only ends when the cluster is back. Any loss of data does.
+    fn needs_cluster_back(&self, key: &FindingKey) -> bool {
+        key.is_data_loss || self.rules_of(key).any(|rule| rule.needs_cluster_back)
+    }
+
+    /// Whether the cluster runs and can be restored, and nothing leaves that in doubt.
+    fn is_back(&self, cluster: &AuditedCluster) -> bool {
+        let context = self.context;
+        // A denial can last for ever, so it only keeps the findings open that need the state store.
+        let has_outage = cluster.state_store.errors().any(|error| error.is_transient);
+        self.results.verdicts[&cluster.name] == Verdict::Yes
+            && cluster.is_running()
+            && context.sources.has_all(self.subject, &[Nodes, Checks])
+            && !has_outage
+            && doubts::of_members(cluster).is_empty()
+            && doubts::of_start(context, cluster).or(doubts::of_restore(cluster)).is_none()
+    }
+
+    /// What its rules say about a finding that was sent, if none has found it.
+    fn unless_found(&self, Sent { key, since, .. }: &Sent) -> Status {
+        let context = self.context;
+        let open = self.cluster().map(|cluster| {
+            let is_restorable = self.results.verdicts[&cluster.name].is_restorable();
+            Open { context, cluster, key, since: *since, is_restorable }
+        });
+        let is_unknown = match self.cluster() {
+            Some(cluster) => self.needs_cluster_back(key) && !self.is_back(cluster),
+            None => self.subject.is_some() && context.account.may_miss_clusters(),
         };
-        let store = &cluster.state_store;
-        let lacks_store = matches!(store.files(), Files::Unknown(Some(_))) || store.errors().any(|it| it.is_transient);
-        match key.kind {
-            Kind::BackupsStopped => {
-                let own = store.backup_stores.iter().filter(|one| key.is_at(&one.etcd_cluster));
-                let mut used = own.filter(|one| cluster.health.etcd_clusters().any(|name| *name == one.etcd_cluster));
-                let is_silent = |one: &BackupStore| {
-                    one.newest_backup(self.now()).is_none_or(|it| it.at + CLOCK_SKEW_MAX * 2 < *since)
-                };
-                lacks_store || used.any(is_silent)
-            }
-            Kind::StateStoreUnsafe => lacks_store || lacks_records && matches!(key.cause, Some(Cause::Keyset(_))),
-            Kind::NotRestorable if key.cause == Some(Cause::OldData) => {
-                cluster.data.good_at < Some(*since - AGE_ALLOWED)
-            }
-            Kind::NotRestorable => {
-                // Until the next check, only a control file shows that etcd was emptied.
-                let is_unchecked = cluster.check().is_none_or(|check| check.began_at < *since);
-                lacks_store && is_unchecked || matches!(self.results.verdicts[&cluster.name], Verdict::Unknown(_))
-            }
-            // The rule waits until a gap has ended.
-            Kind::RetentionWrong if !key.is_critical() => {
-                self.context.tracked(cluster).deadlines.values().any(|it| it.is_reported(self.now()))
-            }
-            Kind::VolumeMissing => cluster.is_restoring() || matches!(cluster.health.state(), ClusterState::Unknown(_)),
-            Kind::RestoreUnfinished | Kind::EtcdWarning | Kind::LockFailed => lacks_records,
-            _ => false,
-        }
+        let of_rules = self.rules_of(key).map(|rule| rule.status(context, self.subject, open.as_ref()));
+        of_rules.chain(is_unknown.then_some(Status::Unknown)).min().unwrap_or(Status::Clear)
     }
 }
 
@@ -116,39 +101,35 @@ impl Evidence for Audited<'_> {
         &self.found
     }
 
-    fn reading(&self, sent: &Sent) -> Reading {
-        if self.is_still_late(&sent.key) {
-            Reading::Firing
-        } else if !self.found.contains(&sent.key) {
-            if self.is_unknown(sent) { Reading::Unknown } else { Reading::Clear }
+    fn status(&self, sent: &Sent) -> Status {
+        let status = self.unless_found(sent);
+        if status == Status::Firing || !self.found.contains(&sent.key) {
+            status
         } else if sent.key.is_critical() && self.has_returned(sent) {
-            Reading::FiringAgain
+            Status::FiringAgain
         } else {
-            Reading::Firing
+            Status::Firing
         }
     }
 
     fn end_of(&self, incident: &Incident) -> Option<End> {
-        let Self { context, results, .. } = *self;
-        // A cluster may lack a finding because the account has one that explains it, such as a disabled DLM policy.
-        let is_account_ok = !results.has_critical(None) && unchecked::of_account(context).is_empty();
-        let Some(name) = self.name else {
-            // A lost record may have had any cluster's incident.
-            let may_be_open = incident.findings.is_empty() && results.has_any_critical();
-            return (is_account_ok && !may_be_open).then_some(End::Resolved);
-        };
+        let (context, results) = (self.context, self.results);
         let has_critical = self.found.iter().any(FindingKey::is_critical);
+        // The findings of an incident whose record was lost may have been any.
+        let is_lost = incident.findings.is_empty();
+        let Some(name) = self.subject else {
+            let may_be_open = is_lost && (results.has_any_critical() || context.account.may_miss_clusters());
+            return (!has_critical && !may_be_open).then_some(End::Resolved);
+        };
         let has_loss = self.found.iter().any(|key| key.is_data_loss);
         match self.cluster() {
-            _ if context.account.ec2_failure().is_some() => None,
+            _ if !context.sources.has_all(&None, EC2) => None,
             _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
             Some(cluster) => {
-                let is_restorable = results.verdicts[name].is_restorable() == Some(true);
-                // A denial can last for ever, so it only keeps the findings open that depend on the state store.
-                let has_doubt = !unchecked::of_cluster(context, results, cluster).is_empty()
-                    || cluster.state_store.errors().any(|error| error.is_transient);
-                (is_account_ok && is_restorable && cluster.is_running() && !has_critical && !has_doubt)
-                    .then_some(End::Resolved)
+                let needs_back = is_lost || incident.findings.values().any(|key| self.needs_cluster_back(key));
+                // Many rules are silent during a restore.
+                let is_over = if needs_back { self.is_back(cluster) } else { !cluster.is_restoring() };
+                (is_over && !has_critical).then_some(End::Resolved)
             }
             None if context.off.contains(name) => Some(End::Excluded),
             // An unlisted cluster was deleted days ago, or only a source shows it that couldn't be read.
@@ -170,6 +151,7 @@ impl Evidence for Audited<'_> {
             store.newest_backup(now).is_none_or(|backup| now.duration_since(backup.at) > age_max)
         };
         incident.end == Some(End::Resolved)
+            && incident.findings.values().any(|key| self.needs_cluster_back(key))
             && cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
             && cluster.state_store.backup_stores.iter().any(lacks_backup)
     }
@@ -181,8 +163,8 @@ impl Evidence for Audited<'_> {
 fn came_back_at(cluster: &AuditedCluster, now: Timestamp) -> Option<Timestamp> {
     let recorded = cluster.restores.done().filter_map(|restore| restore.done_at()).max();
     let by_volumes = cluster.etcd.restored_at().filter(|_| cluster.is_running());
-    let store =
-        cluster.state_store.backup_store(&MAIN.into()).filter(|_| cluster.etcd.volumes_of_main().next().is_none());
+    let is_gone = matches!(cluster.health.state(), ClusterState::Lost | ClusterState::Deleted(_));
+    let store = cluster.state_store.backup_store(&MAIN.into()).filter(|_| is_gone);
     let by_kops = store.and_then(|store| store.newest_backup(now)).map(|backup| backup.at).filter(|at| *at <= now);
     recorded.max(by_volumes).max(by_kops)
 }

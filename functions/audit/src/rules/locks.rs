@@ -8,13 +8,19 @@ use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
 use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
-use crate::facts::cluster::{AuditedCluster, CHECKED_WITHIN};
+use super::rule::Rule;
+use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::Records;
 use crate::track::Context;
 
-pub fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![Rule::of_cluster(Kind::LockFailed, &[Records], lock_failed)]
+}
+
+fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     context.settings.snapshot_lock?;
-    let run = cluster.records?.daily_run.latest().filter(|run| context.now <= run.began_at + CHECKED_WITHIN)?;
+    let run = cluster.records?.daily_run.latest().filter(|run| context.now <= run.began_at + CHECK_VALID_FOR)?;
     let why = run.lock_failure.as_ref()?;
     let message = format!("The check of {} could not lock a snapshot of {}:\n{why}", utc(run.began_at), cluster.name);
     Some(Finding::warning(Kind::LockFailed, message, "When that is solved, the next daily check locks one."))
@@ -22,7 +28,7 @@ pub fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Findin
 
 /// A further line about the newest snapshot that has a long lock.
 pub fn long_lock(cluster: &AuditedCluster) -> Option<String> {
-    let mut locked = cluster.backups().into_iter().filter_map(|backup| Some((cluster.lock(&backup)?, backup)));
+    let mut locked = cluster.backups.iter().filter_map(|backup| Some((cluster.lock(backup)?, backup)));
     let (lock, backup) = locked.find(|(lock, _)| lock.is_long())?;
     Some(format!("\nThe snapshot {} of {} is locked until {}.", backup.id, utc(backup.at), utc(lock.until)))
 }
@@ -33,8 +39,8 @@ pub fn after_deletion(context: &Context, cluster: &AuditedCluster) -> Option<Adv
         return Some(line.trim_start().into());
     }
     let why = cluster.records?.daily_run.latest()?.lock_failure.as_ref()?;
-    let last = cluster.backups().into_iter().find(|one| one.id.snapshot().is_some())?;
-    let command = lock_command(context, &last, LockMode::Governance.for_long_lock(cluster.lock(&last))?);
+    let last = cluster.backups.iter().find(|one| one.id.snapshot().is_some())?;
+    let command = lock_command(context, last, LockMode::Governance.for_long_lock(cluster.lock(last))?);
     Some(advice!("No snapshot has the long lock: {why}\nTo lock the last one yourself:").command(command))
 }
 
@@ -47,7 +53,7 @@ fn lock_command(context: &Context, snapshot: &Backup, mode: LockMode) -> ShellCo
 ///
 /// `None` if one of its run has a long lock, or if DLM won't delete it: DLM hasn't taken it, or its volume is gone.
 pub fn keep_snapshot(context: &Context, cluster: &AuditedCluster, until: Timestamp) -> Option<Advice> {
-    let backups = cluster.backups();
+    let backups = &cluster.backups;
     let mut snapshots = backups.iter().filter(|one| one.id.snapshot().is_some() && one.at <= until);
     let last = snapshots.clone().next()?;
     let snapshot = cluster.etcd.snapshots.values().flatten().find(|one| Some(&one.id) == last.id.snapshot())?;

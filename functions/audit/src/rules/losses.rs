@@ -12,27 +12,55 @@ use etcd_backup_core::restore::{Action, Event};
 use etcd_backup_core::state::{ClusterState, Uncertainty, VolumeFault};
 use itertools::Itertools;
 
+use super::rule::{EC2, Rule};
 use super::state_store::backups_stopped;
 use super::volumes::{open_question, remove_from_cluster};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::{Groups, Records, Snapshots, Volumes};
 use crate::rules::locks::long_lock;
 use crate::track::Context;
 
-pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![
+        // Only the records show that a person has accepted the deletion.
+        Rule::of_cluster(Kind::VolumeMissing, &[Volumes, Records], cluster_deleted).until_cluster_is_back(),
+        Rule::of_cluster(Kind::VolumeMissing, &[Volumes], |context, cluster| {
+            if has_blank(cluster) { Vec::new() } else { volume_missing(context, cluster) }
+        })
+        .until_cluster_is_back(),
+        // Only snapshots show that etcd has filled a new volume.
+        Rule::of_cluster(Kind::VolumeMissing, EC2, |context, cluster| {
+            if has_blank(cluster) { volume_missing(context, cluster) } else { Vec::new() }
+        })
+        .until_cluster_is_back(),
+        // Only the groups tell an outage from a parked cluster.
+        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Groups], volumes_detached)
+            .owning(|key| key.is_critical() && key.cause.is_none())
+            .until_cluster_is_back(),
+    ]
+}
+
+fn cluster_deleted(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let (name, deletion) = (&cluster.name, cluster.deletion()?);
+    let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
+    let next_step = deletion
+        .next_step(name, context.shell)
+        .then("All steps that bring it back: etcd-backup explain deleted-cluster")
+        .then(context.shell.offer_accept(name))
+        .then(format!("To never hear of a short-lived cluster, add the tag {OFF}=off to its cloudLabels in kops."));
+    Some(all_lost(cluster, message, next_step, Some(Cause::ClusterDeleted)).obstacle_if(true))
+}
+
+fn has_blank(cluster: &AuditedCluster) -> bool {
+    cluster.health.all_members().any(|member| member.fault == Some(VolumeFault::Blank))
+}
+
+fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let AuditedCluster { name, health, .. } = cluster;
-    if let Some(deletion) = cluster.deletion() {
-        let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
-        let next_step = deletion
-            .next_step(name, context.shell)
-            .then("All steps that bring it back: etcd-backup explain deleted-cluster")
-            .then(context.shell.offer_accept(name))
-            .then(format!("To never hear of a short-lived cluster, add the tag {OFF}=off to its cloudLabels in kops."));
-        return vec![all_lost(cluster, message, next_step, Some(Cause::ClusterDeleted)).obstacle_if(true)];
-    }
     let is_untagged = matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_)));
-    if cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
+    if cluster.deletion().is_some() || cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
         return Vec::new();
     }
     let mut next_step = next_step(context, cluster);
@@ -43,7 +71,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
     }
     if health.all_members().all(|member| member.volume.is_none()) {
         let message = format!("{name} has no etcd volumes any more. {}", backups(cluster));
-        return vec![all_lost(cluster, message, next_step, None).obstacle_if(cluster.backups().is_empty())];
+        return vec![all_lost(cluster, message, next_step, None).obstacle_if(cluster.backups.is_empty())];
     }
     health
         .etcd_clusters()
@@ -53,7 +81,7 @@ pub fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Findin
 
 /// A lost cluster is news again if its backups go, too, or if it is deleted with its private keys.
 fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<Cause>) -> Finding {
-    let has_no_backup = cluster.backups().is_empty() && !cluster.has_unlisted_backups;
+    let has_no_backup = cluster.backups.is_empty() && !cluster.has_unlisted_backups;
     let cause = if has_no_backup { Some(Cause::Refusal(ErrorKind::NoBackup)) } else { cause };
     Finding { cause, ..Finding::critical(Kind::VolumeMissing, message, next_step).data_loss_if(true) }
 }
@@ -70,7 +98,7 @@ fn of_etcd_cluster(
     let is_data_loss = etcd_cluster.is_main() && !cluster.health.has_proven_quorum(etcd_cluster);
     // No check is recorded without volumes of main and autoscaling groups, so the last one may still say "restorable".
     // Without a backup, the verdict has a finding of its own.
-    let is_obstacle = matches!(cluster.health.state(), ClusterState::Deleted(_)) && !cluster.backups().is_empty();
+    let is_obstacle = matches!(cluster.health.state(), ClusterState::Deleted(_)) && !cluster.backups.is_empty();
     let finding = |message: String| {
         let finding = Finding::critical(Kind::VolumeMissing, message, next_step.clone());
         finding.data_loss_if(is_data_loss).obstacle_if(is_obstacle)
@@ -99,7 +127,7 @@ fn of_etcd_cluster(
 }
 
 /// etcd has no quorum, but would have one if the control-plane nodes attached their volumes.
-pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let health = &cluster.health;
     if !health.only_lacks_nodes() || cluster.is_stopped || cluster.is_restoring() {
         return None;
@@ -126,7 +154,7 @@ pub fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<F
 
 /// A sentence on what is left to restore from, and a line on the long lock.
 fn backups(cluster: &AuditedCluster) -> String {
-    let backups = cluster.backups();
+    let backups = &cluster.backups;
     let Some(newest) = backups.first() else {
         let is_unread = cluster.has_unlisted_backups;
         return if is_unread { "Its backups can't be read." } else { "No backup of it was found." }.to_owned();

@@ -6,16 +6,27 @@ use etcd_backup_core::ids::MAIN;
 use itertools::chain;
 use jiff::SignedDuration;
 
+use super::rule::Rule;
 use super::state_store::backups_stopped;
 use crate::facts::cluster::{AuditedCluster, BACKUP_INTERVAL};
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::{Records, Snapshots, Volumes};
 use crate::track::Context;
 
 /// The good data may always be this old.
-pub const AGE_ALLOWED: SignedDuration = SignedDuration::from_hours(3);
+const AGE_ALLOWED: SignedDuration = SignedDuration::from_hours(3);
 
-pub fn no_good_new_backups(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Snapshots, Records], no_good_new_backups)
+            .owning(|key| key.cause == Some(Cause::OldData))
+            // Only new good data ends it.
+            .hidden_if(|open| open.cluster.data.good_at < Some(open.since - AGE_ALLOWED)),
+    ]
+}
+
+fn no_good_new_backups(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     // A refused check has its own finding.
     cluster.check()?.is_restorable().filter(|is_restorable| *is_restorable)?;
     let (bad, good_at) = (cluster.bad_new_backup()?, cluster.data.good_at?);

@@ -8,34 +8,34 @@ use etcd_backup_core::dlm::{
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 use itertools::Itertools;
 
+use super::rule::{EC2, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
-use crate::model::source::Source;
+use crate::model::source::Source::{Dlm, Snapshots, Volumes};
 use crate::track::Context;
-use crate::track::sources::is_blind;
 
-/// Reports that access to DLM is denied, because that lasts, and hides all findings about the policy.
-///
-/// Other failures of DLM are only listed as not checked.
-pub fn policy_unreadable(context: &Context) -> Option<Finding> {
-    let error = context.account.dlm_failure.as_ref().filter(|error| error.is_denied())?;
-    if is_blind(context, &None, |source| *source == Source::Dlm) {
-        return None;
-    }
-    let message = format!("The DLM policy can't be read, so its state and its retention aren't checked:\n{error}");
-    let next_step = advice!("When that is solved, audit again:").command(context.shell.audit(None));
-    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Unreadable))
+pub fn rules() -> Vec<Rule> {
+    vec![
+        // Only snapshots show that a policy which DLM has stopped works again.
+        Rule::of_account(Kind::PolicyMissing, &[Dlm], policy_missing).to_clear(EC2),
+        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm, Volumes, Snapshots], policy_unmanaged)
+            .owning(|key| matches!(key.cause, Some(Cause::Policy(_) | Cause::Consent(_)))),
+        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm], age_too_short),
+        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm], no_room_for_schedule),
+        Rule::of_account(Kind::LockFailed, &[Dlm], retention_too_short_for_locks),
+    ]
 }
 
 /// This also names the clusters that lack snapshots because of it.
-pub fn policy_missing(context: &Context) -> Option<Finding> {
+fn policy_missing(context: &Context) -> Option<Finding> {
     let account = context.account;
     // Without a cluster, the person has probably named the wrong Region.
     let is_needless = context.is_unprepared() && context.clusters.is_empty();
     // Other policies are only read while ours is stopped, so they would make the finding for a stop come and go.
     let has_other_policy = account.other_policy().is_some() && account.dlm_stop.is_none();
-    if account.dlm_failure.is_some() || has_other_policy || is_needless {
+    let may_have_other = !account.has(Volumes) && !account.policies.others.is_empty();
+    if has_other_policy || may_have_other || is_needless {
         return None;
     }
     let mut message = match account.policy() {
@@ -90,7 +90,7 @@ pub fn policy_missing(context: &Context) -> Option<Finding> {
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
 }
 
-pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
+fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     if let Some(Policy { id, .. }) = context.account.other_policy() {
         let message =
             format!("The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it.");
@@ -139,7 +139,7 @@ pub fn policy_unmanaged(context: &Context) -> Vec<Finding> {
 }
 
 /// converge doesn't raise an age, because it could never lower it again after a typing error in the settings.
-pub fn age_too_short(context: &Context) -> Vec<Finding> {
+fn age_too_short(context: &Context) -> Vec<Finding> {
     // Without a stack, the settings are only the defaults.
     let policy = context.account.adopted_policy().filter(|_| !context.settings.is_local());
     let findings = context.settings.schedules().filter_map(|wanted| {
@@ -158,7 +158,7 @@ pub fn age_too_short(context: &Context) -> Vec<Finding> {
 /// Reports a retention that has no room for a daily lock. See `daily_lock_days` in the function restore.
 ///
 /// A lock begins some time after its snapshot, lasts at least a day, and must end a day before DLM's deletion.
-pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
+fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
     let stack_wants_locks = context.settings.snapshot_lock.is_some() && !context.settings.is_local();
     // The locks use the policy's retention. A lower setting may still wait for consent.
     let hours = context.account.adopted_policy()?.retention(SCHEDULE_NAME)?.as_hours();
@@ -176,7 +176,7 @@ pub fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
 }
 
 /// converge adds a missing schedule within an hour, unless the policy is full. No other rule checks a missing one.
-pub fn no_room_for_schedule(context: &Context) -> Vec<Finding> {
+fn no_room_for_schedule(context: &Context) -> Vec<Finding> {
     // Without a stack, the settings are only the defaults.
     let policy = context.account.adopted_policy().filter(|_| !context.settings.is_local());
     let Some(Policy { id, details, .. }) = policy.filter(|one| one.details.schedules().len() >= SCHEDULES_MAX) else {

@@ -5,9 +5,11 @@ use etcd_backup_core::format::{sanitize, short_list, utc};
 use etcd_backup_core::ids::MAIN;
 use jiff::{SignedDuration, Timestamp};
 
+use super::rule::Rule;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::{StateStore, Volumes};
 use crate::read::replica::{File, Replica};
 use crate::track::Context;
 
@@ -17,12 +19,21 @@ const LAG_MAX: SignedDuration = SignedDuration::from_hours(2);
 /// How many files a message names.
 const NAMED_MAX: usize = 3;
 
-pub fn replica_misnamed(context: &Context) -> Option<Finding> {
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_account(Kind::ReplicaStale, &[], replica_misnamed),
+        Rule::of_cluster(Kind::ReplicaStale, &[Volumes], replica_behind)
+            .or_kind(Kind::ReplicaIncomplete)
+            .to_clear(&[StateStore]),
+    ]
+}
+
+fn replica_misnamed(context: &Context) -> Option<Finding> {
     let problem = context.settings.replicas().err()?;
     Some(Finding::warning(Kind::ReplicaStale, format!("No replica is checked. {problem}"), "Correct the setting."))
 }
 
-pub fn replica_behind(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn replica_behind(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     match context.account.replicas.get(&cluster.name)? {
         Ok(replica) => {
             replica_stale(context, cluster, replica).or_else(|| replica_incomplete(context, cluster, replica))

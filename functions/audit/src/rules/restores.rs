@@ -6,13 +6,30 @@ use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::restore::{Restore, Stage, Warning};
 
+use super::rule::{Open, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
+use crate::model::source::Source::{Records, Volumes};
 use crate::track::Context;
 
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_all(Kind::RestoreUnfinished, &[Volumes, Records], restore_unfinished).hidden_if(is_still_down),
+        Rule::of_all(Kind::RestoreUnfinished, &[Records], record_unreadable),
+        Rule::of_cluster(Kind::RestoreUnfinished, &[Volumes], between_volumes),
+        Rule::of_cluster(Kind::NotRestorable, &[Records], drill_failed)
+            .owning(|key| matches!(key.cause, Some(Cause::Drill | Cause::Leftovers))),
+    ]
+}
+
+/// While its new nodes start, no other finding says that a cluster is down.
+fn is_still_down(Open { cluster, .. }: &Open) -> bool {
+    cluster.health.state().is_down() && !cluster.is_stopped
+}
+
 /// This looks at all records, because nothing else may be left of a cluster during its restore.
-pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
+fn restore_unfinished(context: &Context) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, records) in &context.account.records {
         let cluster = context.clusters.get(name);
@@ -44,7 +61,7 @@ pub fn restore_unfinished(context: &Context) -> Vec<Finding> {
 }
 
 /// A record that may have an unfinished restore, and can't be read. Nobody resumes that restore, and no other begins.
-pub fn record_unreadable(context: &Context) -> Vec<Finding> {
+fn record_unreadable(context: &Context) -> Vec<Finding> {
     let of_existing = context.account.records.iter().filter(|(name, _)| context.clusters.contains_key(*name));
     let findings = of_existing.filter_map(|(name, records)| {
         let finding = Finding::critical(Kind::RestoreUnfinished, records.blocked_by.clone()?, "");
@@ -54,7 +71,7 @@ pub fn record_unreadable(context: &Context) -> Vec<Finding> {
 }
 
 /// A restore that only the volumes show, because it is over, or because its record is somewhere else.
-pub fn between_volumes(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn between_volumes(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     if !cluster.health.is_between_volumes() || cluster.last_restore().is_some_and(Restore::is_unfinished) {
         return None;
     }
@@ -80,7 +97,7 @@ fn if_down(cluster: &AuditedCluster) -> String {
 }
 
 /// Says why the latest drill has failed, unless a restore has written volumes since. Or says what it could not delete.
-pub fn drill_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn drill_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let drill = cluster.last_drill()?;
     let (name, at, event) = (&cluster.name, utc(drill.started_at), &drill.plan.event);
     let leftovers = drill.warnings.iter().find(|warning| matches!(warning, Warning::NotDeleted(..)));

@@ -9,6 +9,7 @@ use etcd_backup_core::ids::{MemberKey, SnapshotId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
+use super::rule::{EC2, Open, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::AUDITED_EVERY;
 use crate::model::cause::{Cause, FindingKey};
@@ -18,6 +19,17 @@ use crate::track::{Context, Tracked};
 
 /// How many volumes, snapshots or runs a message names.
 const NAMED_MAX: usize = 3;
+
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_cluster(Kind::RetentionWrong, EC2, retention_wrong)
+            .owning(|key| !matches!(key.cause, Some(Cause::Surplus(_) | Cause::Orphans)))
+            // The rule waits until a gap has ended.
+            .hidden_if(|Open { context, cluster, key, .. }| {
+                !key.is_critical() && context.tracked(cluster).deadlines.values().any(|it| it.is_reported(context.now))
+            }),
+    ]
+}
 
 /// A promised snapshot that is gone.
 struct Gone<'a> {
@@ -29,21 +41,22 @@ struct Gone<'a> {
 }
 
 /// Each deletion, and each daily run that most members of `main` have missed, is news once.
-pub fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let name = &cluster.name;
     let gone = gone(context.tracked(cluster));
     let daily = Runs::of_main(context, cluster);
     // While another finding says that a member gets no snapshots, the gap is still growing.
     let has_ended =
         |key: &MemberKey| context.tracked(cluster).deadlines.get(key).is_some_and(|one| !one.is_reported(context.now));
-    let missed =
-        Runs::missed_by(context, cluster, ScheduleKind::Daily).filter(|(_, key)| key.is_main() && has_ended(key));
-    let missed_run = missed.map(|(run, _)| run).filter(|run| daily.missing.contains(run)).max();
-    let sparse = Vec::from_iter(context.tracked(cluster).ledger.books.iter().filter_map(|(kind, book)| {
-        let missed =
-            Runs::missed_by(context, cluster, *kind).filter(|(_, key)| has_ended(key)).counts_by(|(_, key)| key);
-        let members = missed.into_iter().filter(|(_, number)| lacks_too_many(*number, book.terms.count));
-        Some((*kind, book.terms.count, members.sorted().collect_vec())).filter(|(.., members)| !members.is_empty())
+    let ledger = &context.tracked(cluster).ledger;
+    let missed = |kind| Runs::missed_by(ledger, kind).filter(|(_, key, _)| has_ended(key));
+    let of_main = missed(ScheduleKind::Daily).filter(|(_, key, is_excused)| key.is_main() && !is_excused);
+    let missed_run = of_main.map(|(run, ..)| run).filter(|run| daily.missing.contains(run)).max();
+    let sparse = Vec::from_iter(ledger.books.iter().filter_map(|(kind, book)| {
+        let by_member = missed(*kind).map(|(_, key, is_excused)| (key, is_excused)).into_group_map().into_iter();
+        let members = by_member.filter(|(_, runs)| *runs != [true] && lacks_too_many(runs.len(), book.terms.count));
+        let members = members.map(|(key, runs)| (key, runs.len())).sorted().collect_vec();
+        (!members.is_empty()).then_some((*kind, book.terms.count, members))
     }));
 
     let key = |severity, cause| FindingKey::new(Kind::RetentionWrong, severity, cause);

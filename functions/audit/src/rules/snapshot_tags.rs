@@ -6,7 +6,7 @@ use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{
-    CLUSTER, CLUSTER_OWNED, ETCD, Membership, NAME, ROLE_MASTER, Tags, owner, parse_members, volume_name,
+    CLUSTER, CLUSTER_OWNED, ETCD, NAME, ROLE_MASTER, Tags, parse_members, volume_name,
 };
 use etcd_backup_core::cluster::{Snapshot, Volume, WrongTags, create_tags, delete_tags, has_etcd_tag};
 use etcd_backup_core::format::{sanitize, short_list};
@@ -14,10 +14,12 @@ use etcd_backup_core::ids::{ClusterName, MemberKey};
 use itertools::Itertools;
 use jiff::Timestamp;
 
-use super::deadlines::with_effect;
+use super::deadlines::{has_effect, with_effect};
+use super::rule::{EC2, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind, described};
+use crate::model::source::Source::Dlm;
 use crate::track::Context;
 
 /// How many snapshots a message names.
@@ -25,14 +27,21 @@ const NAMED_MAX: usize = 3;
 /// How many snapshots a command tags (EC2 API reference, `CreateTags`). The next audit has the rest.
 const TAGGED_MAX: usize = 1_000;
 
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_all(Kind::SnapshotTagWrong, EC2, snapshot_tag_wrong).to_clear(&[Dlm]).hidden_if(has_effect),
+        Rule::of_cluster(Kind::SnapshotTagWrong, EC2, snapshots_disowned),
+    ]
+}
+
 /// Checks the tags of the snapshots that our DLM policy took of each volume.
 ///
 /// The snapshots of a cluster that need the same tags have one finding.
-pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
+fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
     let mut causes: BTreeMap<(Option<ClusterName>, Vec<String>), Vec<_>> = BTreeMap::new();
     for volume in context.account.etcd_volumes() {
         for (snapshot, right) in snapshot_corrections(context, volume) {
-            let cluster = owner(&volume.tags).map(|(cluster, _)| cluster);
+            let cluster = volume.tags.owner().map(|(cluster, _)| cluster);
             let keys = right.keys().cloned().collect();
             causes.entry((cluster, keys)).or_default().push((volume, snapshot, right));
         }
@@ -58,20 +67,20 @@ pub fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
 }
 
 /// Promised snapshots that no longer count for the member that the ledger has, even if their volume is gone.
-pub fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let name = &cluster.name;
     let promised = context
         .tracked(cluster)
         .ledger
         .promised(context.now)
         .filter_map(|(id, key)| Some((context.snapshot(id)?, key)));
-    let mut disowned = promised.filter(|(snapshot, key)| !context.counts_for(snapshot, name, key)).collect_vec();
+    let mut disowned = promised.filter(|(snapshot, key)| !snapshot.counts_for(name, key)).collect_vec();
     if disowned.is_empty() {
         return None;
     }
     // `snapshot_tag_wrong` has some of them.
     let corrections = cluster.volumes().flat_map(|volume| snapshot_corrections(context, volume));
-    let corrected = BTreeSet::from_iter(corrections.filter(|(one, _)| !context.is_found(one)).map(|(one, _)| &one.id));
+    let corrected = BTreeSet::from_iter(corrections.filter(|(one, _)| !one.is_found()).map(|(one, _)| &one.id));
     disowned.retain(|(snapshot, _)| !corrected.contains(&snapshot.id));
     let by_fix = disowned.iter().map(|(one, key)| (tags_for_member(cluster, one, key), &one.id)).into_group_map();
     let keys = by_fix.keys().flat_map(|(right, foreign)| right.keys().chain(foreign)).cloned().sorted().dedup();
@@ -117,15 +126,15 @@ pub fn tags_hide_snapshot(context: &Context, volume: &Volume) -> bool {
 }
 
 fn is_new_and_hidden(context: &Context, snapshot: &Snapshot) -> bool {
-    snapshot.started >= context.due_run && !context.is_found(snapshot)
+    snapshot.started >= context.due_run && !snapshot.is_found()
 }
 
 /// Whether a volume's tags are malformed, or contradict each other or its `Name`.
 fn is_member_unclear(volume: &Volume) -> bool {
-    let Some(Ok(membership)) = Membership::of(&volume.tags) else {
+    let Some(Ok(membership)) = volume.tags.membership() else {
         return has_etcd_tag(&volume.tags);
     };
-    owner(&volume.tags) != Some((membership.cluster, membership.key))
+    volume.tags.owner() != Some((membership.cluster.clone(), membership.key.clone()))
 }
 
 /// A volume's snapshots whose tags should be corrected, newest first, and the right values.
@@ -142,17 +151,17 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
     }
     let is_ours = |one: &Snapshot| context.schedules.iter().any(|schedule| one.schedule() == Some(schedule.name));
     let is_gone = |schedule: &str| our_schedule(policy.details.schedules(), schedule).is_none();
-    let is_checked = |one: &Snapshot| is_ours(one) || (one.schedule().is_some_and(is_gone) && !context.is_found(one));
+    let is_checked = |one: &Snapshot| is_ours(one) || (one.schedule().is_some_and(is_gone) && !one.is_found());
     let checked = context.taken_of(&volume.id).iter().filter(|one| one.started <= context.now && is_checked(one));
     let mut seen_schedules = BTreeSet::new();
     let mut corrections = Vec::new();
     for (index, &snapshot) in checked.sorted_by_key(|one| one.started).rev().enumerate() {
-        let (is_newest, is_found) = (index == 0, context.is_found(snapshot));
+        let (is_newest, is_found) = (index == 0, snapshot.is_found());
         let is_newest_of_schedule = seen_schedules.insert(snapshot.schedule());
         if !is_found && may_have_been_unused(context, volume, snapshot.started) {
             continue;
         }
-        let mut right = tags_to_copy(context, volume, snapshot);
+        let mut right = tags_to_copy(volume, snapshot);
         if is_found && !is_newest {
             // Don't overwrite its member, or a `Name` such as "before the upgrade". The role tag is never such a label.
             let would_overwrite = |key: &str| key.starts_with(ETCD) || snapshot.tags.contains_key(key);
@@ -171,7 +180,7 @@ fn snapshot_corrections<'a>(context: &'a Context, volume: &Volume) -> Vec<(&'a S
 }
 
 /// Those of kops's four tags in which a snapshot differs from its volume, if the volume's value is the right one.
-fn tags_to_copy(context: &Context, volume: &Volume, snapshot: &Snapshot) -> Tags {
+fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
     // kops's other tags aren't compared, because an upgrade adds them to the volume.
     let is_compared = |key: &str| [CLUSTER, NAME, ROLE_MASTER].contains(&key) || key.starts_with(ETCD);
     let member = |value| parse_members(value).map(|(member, _)| member);
@@ -183,7 +192,7 @@ fn tags_to_copy(context: &Context, volume: &Volume, snapshot: &Snapshot) -> Tags
             // The list of members may have changed since, and `--copy` needs the snapshot's own.
             Some(own) if key.starts_with(ETCD) && member(own) == member(value) => false,
             // A schedule may have added another cluster's name. With the etcd tag, this would become that one's backup.
-            Some(_) if key != NAME && !context.is_found(snapshot) => fit_together(&volume.tags),
+            Some(_) if key != NAME && !snapshot.is_found() => fit_together(&volume.tags),
             Some(_) => fit_together(&volume.tags) && !fit_together(&snapshot.tags),
             None if key == NAME || key == ROLE_MASTER => fit_together(&volume.tags),
             None => true, // `is_member_unclear` has checked the cluster and the etcd tag.
@@ -200,7 +209,7 @@ fn tags_to_copy(context: &Context, volume: &Volume, snapshot: &Snapshot) -> Tags
 /// With its snapshot of that time tagged, a plan could take the data that a restore by hand has discarded.
 /// Test: `test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded`.
 fn may_have_been_unused(context: &Context, volume: &Volume, at: Timestamp) -> bool {
-    let of_member = owner(&volume.tags).and_then(|(name, key)| Some(context.clusters.get(&name)?.snapshots_of(&key)));
+    let of_member = volume.tags.owner().and_then(|(name, key)| Some(context.clusters.get(&name)?.snapshots_of(&key)));
     let mut of_others = of_member.into_iter().flatten().filter(|other| other.volume_id != volume.id);
     of_others.any(|other| other.started + TAKEN_TOGETHER >= at)
 }
@@ -215,8 +224,8 @@ fn fit_together(tags: &Tags) -> bool {
 /// With the volume's tags, a restore would no longer find a snapshot for the member whose data it has.
 fn has_changed_member(context: &Context, volume: &Volume) -> bool {
     let newest_first = context.taken_of(&volume.id).iter().sorted_by_key(|one| one.started).rev();
-    let before = newest_first.filter(|one| fit_together(&one.tags)).find_map(|one| owner(&one.tags));
-    before.is_some() && before != owner(&volume.tags)
+    let before = newest_first.filter(|one| fit_together(&one.tags)).find_map(|one| one.tags.owner());
+    before.is_some() && before != volume.tags.owner()
 }
 
 /// How to correct the tags. If the DLM policy doesn't add them, it comes first.

@@ -3,18 +3,27 @@
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
 
+use super::rule::Rule;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind};
-use crate::model::source::Source;
+use crate::model::source::Source::{Groups, Records, Snapshots, Volumes};
 use crate::track::Context;
-use crate::track::sources::is_blind;
 
 /// The functions have the memory and the time for so many clusters: see `make bench ONLY='large_audit morning'`.
 const CLUSTERS_MAX: usize = 500;
 
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_account(Kind::ClusterMissing, &[Volumes, Snapshots, Groups], cluster_missing),
+        Rule::of_account(Kind::TooManyClusters, &[], too_many_clusters).to_clear(&[Volumes, Groups]),
+        Rule::of_cluster(Kind::NotRestorable, &[Records], accepted_unreadable)
+            .owning(|key| key.cause == Some(Cause::Unreadable)),
+    ]
+}
+
 /// A stack or a pipeline in the wrong Region would otherwise pass for ever.
-pub fn cluster_missing(context: &Context) -> Option<Finding> {
+fn cluster_missing(context: &Context) -> Option<Finding> {
     if !(context.clusters.is_empty() && context.deleted.is_empty() && context.off.is_empty()) {
         return None;
     }
@@ -27,7 +36,7 @@ pub fn cluster_missing(context: &Context) -> Option<Finding> {
     })
 }
 
-pub fn too_many_clusters(context: &Context) -> Option<Finding> {
+fn too_many_clusters(context: &Context) -> Option<Finding> {
     let count = Some(context.clusters.len()).filter(|count| *count > CLUSTERS_MAX && !context.settings.is_local())?;
     let message = format!(
         "The stack looks after {count} clusters, and supports {CLUSTERS_MAX}. With more, checks and locks may be late, \
@@ -40,16 +49,8 @@ pub fn too_many_clusters(context: &Context) -> Option<Finding> {
     Some(Finding::warning(Kind::TooManyClusters, message, next_step))
 }
 
-pub fn records_unreadable(context: &Context) -> Option<Finding> {
-    let error =
-        context.account.records_failure.as_ref().filter(|_| !is_blind(context, &None, |it| *it == Source::Records))?;
-    let message = format!("The checks, drills and restores of all clusters are unknown, because {error}");
-    let next_step = advice!("When that is solved, audit again:").command(context.shell.audit(None));
-    Some(Finding::warning(Kind::NotRestorable, message, next_step))
-}
-
 /// No check replaces this record, because it might accept an emptied etcd.
-pub fn accepted_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn accepted_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     cluster.records?.accepted.as_ref().filter(|accepted| accepted.is_unreadable)?;
     let name = &cluster.name;
     let message = format!(

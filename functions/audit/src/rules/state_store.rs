@@ -1,19 +1,45 @@
 //! The rules about kops's state store.
 
 use etcd_backup_core::advice::advice;
+use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::restore::Check;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::Itertools;
 
+use super::rule::{Open, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::{Finding, Kind};
-use crate::model::source::Source;
-use crate::rules::verdict::{check_again, may_be_emptied};
+use crate::model::source::Source::{Keys, Records, Spec, StateStore, Versioning, Volumes};
+use crate::rules::verdict::may_be_emptied;
 use crate::track::Context;
-use crate::track::sources::is_blind;
+
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_cluster(Kind::StateStoreUnsafe, &[], nodes_cannot_boot)
+            .or_kind(Kind::NotRestorable)
+            .owning(|key| key.place.is_none() && matches!(key.cause, Some(Cause::Files(_) | Cause::NoBucket)))
+            .to_clear(&[StateStore, Keys])
+            .hidden_if(|open| open.cluster.deletion().is_some()),
+        Rule::of_cluster(Kind::StateStoreUnsafe, &[Records], keysets_missing)
+            .owning(|key| matches!(key.cause, Some(Cause::Keyset(_))))
+            .to_clear(&[StateStore, Keys])
+            .hidden_if(|open| open.cluster.state_store.check_boot().is_err()),
+        Rule::of_cluster(Kind::StateStoreUnsafe, &[], backup_stores_unsafe)
+            .owning(|key| key.place.is_some())
+            .to_clear(&[StateStore, Spec, Volumes])
+            .hidden_if(|open| open.cluster.health.lacks_data()),
+        Rule::of_all(Kind::StateStoreUnsafe, &[], bucket_unversioned)
+            .owning(|key| !key.is_critical() && matches!(key.cause, Some(Cause::Bucket(_))))
+            .to_clear(&[Versioning, StateStore]),
+        Rule::of_cluster(Kind::BackupsStopped, &[Volumes], backups_stopped)
+            .to_clear(&[StateStore, Spec])
+            .hidden_if(has_no_new_backup)
+            .until_cluster_is_back(),
+    ]
+}
 
 /// The advice for these kinds is safe while a file is missing in the state store.
 const SAFE_ADVICE: [Kind; 10] = [
@@ -53,7 +79,7 @@ pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
     }
 }
 
-pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let problem = cluster.state_store.check_boot().err().filter(|_| cluster.deletion().is_none())?;
     let message = problem.text(&cluster.name, context.shell);
     let finding = if cluster.state_store.failure.is_some() {
@@ -68,7 +94,7 @@ pub fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<
     Some(finding.obstacle_if(true))
 }
 
-pub fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let missing = cluster.missing_keysets()?;
     // `accept` would otherwise be about the cluster's data.
     let is_sound = |check: &Check| check.outcome.is_ok() && may_be_emptied(context, cluster, check).is_none();
@@ -84,20 +110,7 @@ pub fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     Some(Finding { events: missing.0.into_iter().map(key).collect(), ..finding }.obstacle_if(true))
 }
 
-pub fn state_store_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let error = cluster.state_store.errors().find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
-    if is_blind(context, &Some(cluster.name.clone()), |source| matches!(source, Source::StateStore(_))) {
-        return None;
-    }
-    let message = format!(
-        "The state store of {} can't be read, so its control files and kops's backups aren't checked:\n{error}",
-        cluster.name
-    );
-    let finding = Finding::warning(Kind::StateStoreUnsafe, message, check_again(context, cluster));
-    Some(finding.with_shared_cause(Cause::Call(error.operation.clone(), None)))
-}
-
-pub fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     // nodes_cannot_boot reports a state store that has nothing of the cluster.
     if cluster.state_store.check_boot().is_err() && cluster.state_store.found_in.is_empty() {
         return Vec::new();
@@ -136,6 +149,14 @@ pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
     findings
 }
 
+/// Whether kops has made no backup since it was found to have stopped.
+fn has_no_new_backup(Open { context, cluster, key, since, .. }: &Open) -> bool {
+    let is_used = |store: &&BackupStore| cluster.health.etcd_clusters().contains(&store.etcd_cluster);
+    let mut own =
+        cluster.state_store.backup_stores.iter().filter(|store| key.is_at(&store.etcd_cluster)).filter(is_used);
+    own.any(|store| store.newest_backup(context.now).is_none_or(|it| it.at + CLOCK_SKEW_MAX * 2 < *since))
+}
+
 /// The backup stores that should get backups. For the others, a finding or a restore explains why they get none.
 pub fn active_stores<'a>(context: &Context, cluster: &'a AuditedCluster) -> impl Iterator<Item = &'a BackupStore> {
     let health = &cluster.health;
@@ -145,7 +166,7 @@ pub fn active_stores<'a>(context: &Context, cluster: &'a AuditedCluster) -> impl
     stores.filter(|store| store.files.contains(CREATED) && store.files.contains(SPEC))
 }
 
-pub fn bucket_unversioned(context: &Context) -> Vec<Finding> {
+fn bucket_unversioned(context: &Context) -> Vec<Finding> {
     let unversioned = context.account.versioning.iter().filter(|(_, keeps_versions)| **keeps_versions == Ok(false));
     let findings = unversioned.map(|(bucket, _)| {
         let message = format!(

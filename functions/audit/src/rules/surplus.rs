@@ -6,21 +6,32 @@ use etcd_backup_core::advice::advice;
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, iproduct};
 
+use super::rule::{EC2, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind, described};
+use crate::model::source::Source::{Dlm, Locks, Snapshots, Volumes};
 use crate::track::Context;
 
 /// Nine rolling updates of three nodes leave more snapshots than this. They then cost over twice as much as the backups.
 const EXPIRED_ORPHANS_MAX: usize = 1_000;
 
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_cluster(Kind::RetentionWrong, &[Volumes, Snapshots, Dlm, Locks], snapshots_pile_up)
+            .owning(|key| matches!(key.cause, Some(Cause::Surplus(_)))),
+        Rule::after_others(Kind::RetentionWrong, EC2, orphans_pile_up)
+            .owning(|key| key.cause == Some(Cause::Orphans))
+            .to_clear(&[Dlm]),
+    ]
+}
+
 /// A volume has more snapshots past a schedule's retention than the settings keep.
 ///
 /// Fewer are no finding, because one stays after each long lock.
-pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let account = context.account;
-    let Some(policy) = account.adopted_policy().filter(|_| cluster.is_running() && account.locks_failure.is_none())
-    else {
+    let Some(policy) = account.adopted_policy().filter(|_| cluster.is_running()) else {
         return Vec::new();
     };
     // While its schedule exists and its volume is targeted, a snapshot is only an orphan if it is past the retention.
@@ -53,7 +64,7 @@ pub fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Fin
 }
 
 /// A cluster has many snapshots that only `prune` deletes. `others` are the findings of all other rules.
-pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
+fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
     let lost = possibly_lost(others);
     // `prune` refuses a cluster that doesn't run. For a deleted one, it would delete the last backups.
     let running = context.clusters.values().filter(|cluster| cluster.is_running() && !lost.contains(&cluster.name));

@@ -11,13 +11,26 @@ use etcd_backup_core::restore::{Check, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
-use crate::facts::cluster::{AuditedCluster, CHECKED_WITHIN};
-use crate::model::cause::Cause;
+use super::rule::{EC2, Open, Rule};
+use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
+use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::{Finding, Kind, Severity};
-use crate::model::source::Source;
+use crate::model::source::Source::{Checks, Records, Snapshots, Spec, StateStore, Volumes};
 use crate::rules::locks;
 use crate::track::Context;
-use crate::track::sources::is_blind;
+
+pub fn rules() -> Vec<Rule> {
+    vec![
+        // A doubtful backup was read, so it needs no list of snapshots.
+        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Records], |context, cluster| finding(context, cluster, true))
+            .owning(is_of_check),
+        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Snapshots, Records], |context, cluster| {
+            finding(context, cluster, false)
+        })
+        .owning(is_of_check)
+        .hidden_if(lacks_verdict),
+    ]
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -31,6 +44,17 @@ pub enum Verdict {
 impl Verdict {
     const INCONCLUSIVE: Self = Self::Unknown("the latest check could not finish");
 
+    /// `has_obstacle` is true if a finding prevents a restore, whatever the check has found.
+    pub fn of(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> Self {
+        if !context.sources.has_all(&None, EC2) {
+            Self::Unknown("EC2 has not answered")
+        } else if has_obstacle {
+            Self::No
+        } else {
+            of_records(context, cluster).0
+        }
+    }
+
     pub fn is_restorable(self) -> Option<bool> {
         match self {
             Self::Yes => Some(true),
@@ -40,29 +64,44 @@ impl Verdict {
     }
 }
 
-/// The verdict, and the finding that explains it. `has_obstacle` is true if another finding prevents a restore.
-pub fn judge(context: &Context, cluster: &AuditedCluster, has_obstacle: bool) -> (Verdict, Option<Finding>) {
+/// What the records say of a cluster, and the finding that explains it.
+fn of_records(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<Finding>) {
     let (verdict, finding) = by_latest_check(context, cluster);
-    if context.account.ec2_failure().is_some() {
-        let is_emptied = |_: &Finding| cluster.doubt().is_some() && context.account.volumes_failure.is_none();
-        return (Verdict::Unknown("EC2 has not answered"), finding.filter(is_emptied));
-    }
-    if has_obstacle {
-        // The check's finding probably repeats the obstacle. It only stays for a loss of data or a refused call.
-        let is_refused_call = |finding: &Finding| finding.is_cause_shared && finding.severity == Severity::Critical;
-        return (Verdict::No, finding.filter(|finding| finding.is_data_loss || is_refused_call(finding)));
-    }
     match crashed(context, cluster) {
         Some(crash) if verdict != Verdict::No => (Verdict::INCONCLUSIVE, Some(crash)),
         _ => (verdict, finding),
     }
 }
 
+/// That finding, if it is or isn't about a doubtful backup.
+fn finding(context: &Context, cluster: &AuditedCluster, is_doubtful: bool) -> Option<Finding> {
+    let finding = (cluster.doubt().is_some() == is_doubtful).then(|| of_records(context, cluster).1)??;
+    let is_refused_call = finding.is_cause_shared && finding.severity == Severity::Critical;
+    Some(Finding { yields_to_obstacle: !finding.is_data_loss && !is_refused_call, ..finding })
+}
+
+fn is_of_check(key: &FindingKey) -> bool {
+    use Cause::{BadBackups, Call, Crash, KmsKey, NoCheck, Protokube, Refusal};
+    key.is_data_loss
+        || matches!(
+            key.cause,
+            None | Some(BadBackups(_) | Call(..) | Crash | KmsKey | NoCheck | Protokube | Refusal(_))
+        )
+}
+
+/// A critical finding needs a yes. An obstacle, or another cause, may have taken its place.
+fn lacks_verdict(open: &Open) -> bool {
+    // Until the next check, only a control file shows that etcd was emptied.
+    let is_unchecked = open.cluster.check().is_none_or(|check| check.began_at < open.since);
+    is_unchecked && !open.context.sources.has_all(&Some(open.cluster.name.clone()), &[StateStore, Spec])
+        || open.is_restorable.is_none_or(|is_restorable| !is_restorable && open.key.is_critical())
+}
+
 fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<Finding>) {
-    let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECKED_WITHIN) else {
+    let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECK_VALID_FOR) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
-    if context.now.as_second() < check.began_at.as_second() && cluster.backups().is_empty() {
+    if context.now.as_second() < check.began_at.as_second() && cluster.backups.is_empty() {
         return (Verdict::Unknown("it has no backup from before that time"), None);
     }
     if context.is_name_reused(cluster) {
@@ -127,13 +166,17 @@ fn run_by_protokube(cluster: &AuditedCluster) -> Finding {
     Finding::warning(Kind::NotRestorable, message, next_step).with_cause(Cause::Protokube)
 }
 
-/// Whether the problem only means that no run of DLM was due since the deployment, the new volumes or the restore.
+/// Whether the problem only means that no run of DLM was due, or has been completed, since the deployment, the new volumes or the restore.
 fn awaits_first_snapshots(context: &Context, cluster: &AuditedCluster, problem: &Problem) -> bool {
+    let is_pending = || {
+        let mut deadlines = context.tracked(cluster).deadlines.iter().filter(|(key, _)| key.is_main());
+        deadlines.any(|(key, it)| it.last.is_none() && !it.is_passed && cluster.pending_by_dlm(key, None).is_some())
+    };
     // A backup that exists must be readable.
     matches!(problem, Problem::Backup(error) if error.kind() == ErrorKind::NoBackup && !error.is_unreadable())
         && !context.settings.is_local()
         && !cluster.etcd.volumes.is_empty()
-        && context.last_change(cluster, cluster.volumes()) > context.due_run
+        && (context.last_change(cluster, cluster.volumes()) > context.due_run || is_pending())
 }
 
 /// etcd has started on blank volumes since the check's backup, or etcd-manager has created a new one.
@@ -149,7 +192,7 @@ pub fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check
     let (blank_since, restored_at) = (cluster.etcd.created_blank_at(), cluster.etcd.restored_at());
     let began_at = blank_since.max(created_at).filter(|at| !check.covers(*at) && Some(*at) > restored_at)?;
     // A new cluster had nothing to lose.
-    if cluster.backups().iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
+    if cluster.backups.iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
         return None;
     }
     let message = format!(
@@ -175,7 +218,7 @@ fn data_loss(context: &Context, cluster: &AuditedCluster, message: Advice, next_
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
-    if !cluster.backups().is_empty() || cluster.has_unlisted_backups {
+    if !cluster.backups.is_empty() || cluster.has_unlisted_backups {
         return None;
     }
     let name = &cluster.name;
@@ -226,10 +269,10 @@ fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
 }
 
 fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    context.settings.records.as_ref().filter(|_| context.account.records_failure.is_none())?;
-    let is_due = context.now.duration_since(context.last_change(cluster, cluster.volumes())) > CHECKED_WITHIN;
+    context.settings.records.as_ref()?;
+    let is_due = context.now.duration_since(context.last_change(cluster, cluster.volumes())) > CHECK_VALID_FOR;
     // volume_missing reports a lost cluster.
-    let is_reported = is_blind(context, &Some(cluster.name.clone()), |source| *source == Source::Checks);
+    let is_reported = context.sources.is_long_lacking(&Some(cluster.name.clone()), Checks);
     if !is_due || is_reported || cluster.etcd.volumes.is_empty() {
         return None;
     }

@@ -2,7 +2,7 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{
-    DLM_MANAGED, ETCD, INSTANCE_GROUP, Membership, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags, cluster_of, owner,
+    DLM_MANAGED, ETCD, INSTANCE_GROUP, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags,
 };
 use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
@@ -11,11 +11,33 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::{Itertools, chain};
 
-use super::deadlines::with_effect;
+use super::deadlines::{has_effect, with_effect};
+use super::rule::{EC2, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, Kind, described};
+use crate::model::source::Source::{Dlm, Nodes, Volumes};
 use crate::track::Context;
+
+pub fn rules() -> Vec<Rule> {
+    vec![
+        Rule::of_account(Kind::VolumeTagWrong, &[Volumes, Dlm], volume_stops_dlm)
+            .owning(|key| matches!(key.cause, Some(Cause::Tags(_)))),
+        Rule::of_volume(Kind::VolumeNotTargeted, &[Volumes], volume_not_targeted),
+        Rule::of_volume(Kind::VolumeWouldBeDeleted, &[Volumes], volume_would_be_deleted),
+        Rule::of_volume(Kind::VolumeTagWrong, EC2, volume_tag_wrong)
+            .owning(|key| matches!(key.cause, Some(Cause::Tags(_) | Cause::TwoMembers)))
+            .hidden_if(has_effect),
+        Rule::of_volume(Kind::VolumeTagWrong, &[Volumes], too_many_tags),
+        Rule::of_all(Kind::VolumeTagWrong, &[Volumes], root_volumes_with_too_many_tags),
+        Rule::of_cluster(Kind::VolumeTagWrong, &[Volumes], volume_untagged)
+            .owning(|key| key.cause == Some(Cause::EtcdTag))
+            .to_clear(&[Nodes]),
+        Rule::of_cluster(Kind::VolumeTagWrong, EC2, volume_unexplained)
+            .owning(|key| key.cause.is_none())
+            .until_cluster_is_back(),
+    ]
+}
 
 /// The command after which control-plane nodes, kops and DLM don't find a volume any more.
 pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {
@@ -23,25 +45,13 @@ pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {
     delete_tags(context.shell, [&volume.id], &keys)
 }
 
-/// Whether a volume is detached, and its member has another one. `volume_duplicated` reports it.
-///
-/// Nobody may be told to correct its tags, because a node or kops could then take it for the volume in use.
-/// Tests: `with_a_stack`, `test_the_printed_command_for_a_duplicate`.
-pub fn is_detached_duplicate(context: &Context, volume: &Volume) -> bool {
-    volume.attachment.is_none()
-        && owner(&volume.tags).is_some_and(|(name, key)| {
-            let volumes = context.clusters.get(&name).and_then(|cluster| cluster.etcd.volumes.get(&key));
-            volumes.is_some_and(|all| all.len() > 1)
-        })
-}
-
 /// Asks whose data a volume has, if its `Name` and its etcd tag name two members.
 ///
 /// Either tag may be the wrong one, and a command that guesses can take a running cluster down.
 /// Test: `test_no_command_guesses_the_member_of_a_volume`.
 fn member_question(volume: &Volume) -> Option<Advice> {
-    let (_, by_name) = owner(&volume.tags)?;
-    let by_etcd_tag = Membership::of(&volume.tags)?.ok()?.key;
+    let (_, by_name) = volume.tags.owner()?;
+    let by_etcd_tag = volume.tags.membership()?.ok()?.key.clone();
     (by_name != by_etcd_tag).then(|| {
         advice!(
             "The Name of {} says {by_name}, but its etcd tag says {by_etcd_tag}. Before anybody runs kops or replaces \
@@ -58,7 +68,7 @@ pub fn open_question(cluster: &AuditedCluster) -> Option<Advice> {
 }
 
 /// The volumes that have lost their etcd tag. A restore removes it on purpose.
-pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
+fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     if cluster.is_restoring() {
         return Vec::new();
     }
@@ -78,7 +88,7 @@ pub fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
 /// A control-plane node has a volume whose tags name no member, and the members' volumes are no quorum.
 ///
 /// Either etcd is down, or it runs on this volume, which has lost its tags.
-pub fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let ClusterState::Unknown(Uncertainty::Untagged(id)) = cluster.health.state() else {
         return None;
     };
@@ -99,7 +109,7 @@ pub fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option
     Some(Finding::critical(Kind::VolumeTagWrong, message, next_step))
 }
 
-pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding> {
+fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding> {
     let attachment = volume.attachment.as_ref()?;
     if !attachment.delete_on_termination {
         return None;
@@ -118,7 +128,7 @@ pub fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Fin
     )
 }
 
-pub fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {
+fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {
     if context.settings.targets(&volume.tags) {
         return None;
     }
@@ -148,16 +158,16 @@ fn lost_target_tag<'a>(context: &'a Context, volume: &Volume) -> Option<&'a (Str
 
 /// The tags of the cluster's other etcd volumes.
 fn tags_of_others<'a>(context: &'a Context, volume: &Volume) -> Vec<&'a Tags> {
-    let cluster = owner(&volume.tags).and_then(|(name, _)| context.clusters.get(&name));
+    let cluster = volume.tags.owner().and_then(|(name, _)| context.clusters.get(&name));
     cluster
         .into_iter()
         .flat_map(AuditedCluster::volumes)
         .filter(|other| other.id != volume.id)
-        .map(|other| &other.tags)
+        .map(|other| &*other.tags)
         .collect()
 }
 
-pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
+fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
     let others = tags_of_others(context, volume);
     // A lost target tag is taken as present here, because `volume_not_targeted` reports it.
     let mut tags = volume.tags.clone();
@@ -182,7 +192,7 @@ pub fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
 }
 
 /// DLM copies a volume's tags to each snapshot, and adds others.
-pub fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
+fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
     let added = context.settings.tags_to_add.iter().map(|(key, _)| key.as_str());
     let keys = chain!(volume.tags.keys().map(String::as_str), added, [DLM_MANAGED]);
     let needed = keys.filter(|key| !key.starts_with("aws:")).unique().count();
@@ -196,18 +206,18 @@ pub fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
 }
 
 /// One finding for each cluster, because each rolling update brings other root volumes with the same tags.
-pub fn root_volumes_with_too_many_tags(context: &Context) -> Vec<Finding> {
-    let is_of_node = |volume: &&Volume| volume.tags.contains_key(INSTANCE_GROUP) && owner(&volume.tags).is_none();
+fn root_volumes_with_too_many_tags(context: &Context) -> Vec<Finding> {
+    let is_of_node = |volume: &&Volume| volume.tags.contains_key(INSTANCE_GROUP) && volume.tags.owner().is_none();
     let targeted = context.account.volumes.iter().filter(|volume| context.settings.targets(&volume.tags));
     let findings = targeted.filter(is_of_node).filter_map(|volume| {
-        let name = cluster_of(&volume.tags).filter(|name| context.clusters.contains_key(name))?;
+        let name = volume.tags.cluster().filter(|name| context.clusters.contains_key(name))?;
         Some(too_many_tags(context, volume)?.of_cluster(&name))
     });
     findings.unique_by(|finding| finding.cluster.clone()).collect()
 }
 
 /// These findings have no cluster, because one volume stops the snapshots of all clusters.
-pub fn volume_stops_dlm(context: &Context) -> Vec<Finding> {
+fn volume_stops_dlm(context: &Context) -> Vec<Finding> {
     // Without a stack, nobody has asked for snapshots.
     let new = if context.settings.is_local() { Finding::warning } else { Finding::critical };
     let finding = |tag: &DuplicateTag| Finding {

@@ -13,7 +13,7 @@ fn wrong_policies_and_restores() {
         account.policies.ours[0].state = "DISABLED".to_owned();
     }), @"policy_missing");
     let denied = AwsError { code: Some("AccessDenied".into()), ..AwsError::permanent("dlm:GetLifecyclePolicy", "") };
-    assert_snapshot!(found(|account| account.dlm_failure = Some(denied)), @"policy_unmanaged");
+    assert_snapshot!(found(|account| drop(account.failures.insert(crate::model::source::Source::Dlm, denied))), @"policy_unmanaged");
     // Until it is adopted, a missed run matters, but tags don't.
     assert_snapshot!(found(|account| {
         account.policies.ours[0].tags.clear();

@@ -62,7 +62,7 @@ fn a_hidden_snapshot_of_another_schedule_is_no_run() {
         let found = found(|account| {
             schedules(account).push(Schedule::builder().name("Nightly").build());
             for one in account.snapshots.iter_mut().filter(|one| one.started == time("15T06:00")) {
-                Arc::make_mut(&mut one.tags).insert(DLM_SCHEDULE.to_owned(), schedule.to_owned());
+                one.tags.insert(DLM_SCHEDULE.to_owned(), schedule.to_owned());
                 retag(one, removed_tag);
             }
         });
@@ -108,7 +108,7 @@ fn snapshots_that_pile_up() {
     assert_snapshot!(with(25, |a| a.policies.ours[0].modified = time("20T00:00")), @"retention_wrong main/a");
     assert_snapshot!(with(25, |a| a.policies.ours[0].modified = time("20T01:00")), @"");
     assert_snapshot!(with(25, |a| retag(a.snapshots.last_mut().unwrap(), &format!("{DLM_POLICY}=policy-deleted"))), @"");
-    assert_snapshot!(with(25, |a| a.locks_failure = Some(AwsError::permanent("ec2:DescribeLockedSnapshots", "no"))), @"");
+    assert_snapshot!(with(25, |a| drop(a.failures.insert(crate::model::source::Source::Locks, AwsError::permanent("ec2:DescribeLockedSnapshots", "no")))), @"");
     assert_snapshot!(with(25, |a| a.policies.ours[0].tags.clear()), @"policy_unmanaged");
     assert_snapshot!(with(0, |a| schedules(a).truncate(1)), @"");
     assert!(!with(25, |a| lose(a, &["vol-main-b", "vol-main-c"])).contains("retention_wrong"));
@@ -145,7 +145,7 @@ fn orphans_that_pile_up() {
     }), @"");
     assert_snapshot!(with(1_001, |account| {
         account.policies = Policies::default();
-        account.dlm_failure = Some(AwsError::permanent("dlm:GetLifecyclePolicies", "no"));
+        drop(account.failures.insert(crate::model::source::Source::Dlm, AwsError::permanent("dlm:GetLifecyclePolicies", "no")));
     }), @"");
     // It is another finding than that about missing runs, so each is sent.
     let audit = audit_after(|account| {

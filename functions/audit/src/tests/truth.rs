@@ -1,5 +1,6 @@
 //! The audit says what is the case now, and what it hasn't looked at. No line contradicts another.
 
+use etcd_backup_core::cluster::ResourceTags;
 use etcd_backup_core::cluster::tags::RESTORE;
 use etcd_backup_core::settings::RecordsPlace;
 use etcd_backup_core::state_store::StateStoreWarning;
@@ -327,7 +328,8 @@ fn without_the_last_run() -> Account {
             let tags = volume.tags.iter().filter(|(key, _)| *key != NAME && !key.starts_with(CLUSTER_OWNED));
             let mut tags: Tags = tags.map(|(key, value)| (key.clone(), value.replace("k8s", &name))).collect();
             tags.insert(NAME.to_owned(), volume.tags[NAME].replace("k8s", &name));
-            let volume = Volume { id: format!("{}-{name}", volume.id).into(), tags, ..volume.clone() };
+            let volume =
+                Volume { id: format!("{}-{name}", volume.id).into(), tags: ResourceTags::from(tags), ..volume.clone() };
             account.snapshots.push(snapshot(&volume, SCHEDULE_NAME, time("21T06:00")));
             account.volumes.push(volume);
         }

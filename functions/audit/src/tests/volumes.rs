@@ -35,7 +35,7 @@ fn wrong_volumes() {
     assert_snapshot!(found(|account| {
         untag_all(account);
         for snapshot in &mut account.snapshots {
-            std::sync::Arc::make_mut(&mut snapshot.tags).remove("kubernetes.io/cluster/k8s");
+            snapshot.tags.remove("kubernetes.io/cluster/k8s");
         }
     }), @"");
 }

@@ -18,6 +18,7 @@ use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::Notes;
 use crate::memory::deadline::Deadline;
+use crate::model::source::Source::Dlm;
 
 /// Without this limit, a policy that is changed each day would hide a dead DLM for ever.
 const POSTPONED_MAX: SignedDuration = SignedDuration::from_hours(48);
@@ -99,11 +100,12 @@ fn advance(
     deadline.at = match daily {
         Some(daily) => limit.min(owed_run(&daily, hourly.as_ref(), owed_after) + DUE_AFTER),
         // Every schedule that the settings can have runs at least once a day.
-        None if account.dlm_failure.is_some() => deadline.at.max(owed_after + NEXT_RUN_WITHIN).min(limit),
+        None if !account.has(Dlm) => deadline.at.max(owed_after + NEXT_RUN_WITHIN).min(limit),
         None => limit,
     };
     if deadline.paused_at.is_none() {
-        deadline.is_passed = now >= deadline.at;
+        // DLM has done its part if EC2 is still writing the snapshot.
+        deadline.is_passed = now >= if cluster.pending_by_dlm(key, last).is_some() { limit } else { deadline.at };
         deadline.has_stopped |= hourly.is_some_and(|hourly| {
             let first_missed = hourly.first_due_after(owed_after.max(last_run(tracked, key).unwrap_or(owed_after)));
             hourly.due_run(now) >= Some(first_missed + hourly.schedule.interval() * (MISSED_IN_A_ROW - 1))

@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use etcd_backup_core::cluster::Snapshot;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, owner};
+use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::dlm::{ScheduleKind, SnapshotSchedule};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use etcd_backup_core::ledger::{Book, Ledger, Sighting, Taken, Terms};
-use etcd_backup_core::runs::Timetable;
+use etcd_backup_core::ledger::{Book, Ledger, ListedSnapshot, Taken, Terms};
+use etcd_backup_core::runs::{Duty, Timetable};
 use etcd_backup_core::settings::Settings;
-use itertools::{Itertools, chain};
+use itertools::{Itertools, chain, iproduct};
 use jiff::Timestamp;
 
 use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
+use crate::model::source::Source::{Deletions, Dlm};
 
 /// What an audit knows of a schedule, beside its book.
 #[derive(Debug)]
-pub struct Observed {
+pub struct ScheduleRuns {
     /// `None` unless our policy has the schedule, and should run it.
     pub timetable: Option<Timetable>,
     /// The runs that DLM should still keep, and that have a snapshot.
@@ -26,13 +27,17 @@ pub struct Observed {
 }
 
 /// The ledger after this audit. Without a stored one, it begins with the snapshots that exist.
-pub fn update(facts: &Facts, cluster: &AuditedCluster, stored: &Ledger) -> (Ledger, BTreeMap<ScheduleKind, Observed>) {
+pub fn update(
+    facts: &Facts,
+    cluster: &AuditedCluster,
+    stored: &Ledger,
+) -> (Ledger, BTreeMap<ScheduleKind, ScheduleRuns>) {
     let Facts { account, settings, now, .. } = *facts;
     let mut ledger = stored.clone();
     ledger.expire(now, cluster.deleted_at());
     // Those runs were about a Kubernetes cluster that a person has given up.
     ledger.forget_missed(facts.accepted_at(&cluster.name).unwrap_or_default());
-    if account.dlm_failure.is_none() {
+    if account.has(Dlm) {
         ledger.policy = account.policy().map(|policy| policy.id.clone());
     }
     let mut observed = BTreeMap::new();
@@ -47,46 +52,50 @@ pub fn update(facts: &Facts, cluster: &AuditedCluster, stored: &Ledger) -> (Ledg
         // DLM may have applied either since the last audit.
         let kept = terms.lower(book.terms);
         // If it can't be read, it may have lower settings by now.
-        let may_keep_less =
-            account.dlm_failure.is_some() && terms.age.is_none() && kept.lower(Terms::of(&wanted)) != kept;
+        let may_keep_less = !account.has(Dlm) && terms.age.is_none() && kept.lower(Terms::of(&wanted)) != kept;
         book.terms = terms;
 
-        let sightings = sightings(facts, cluster, &timetable.schedule, ledger.policy.as_ref());
-        let own = sightings.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
-        let timetable = timetable.with_snapshots(own);
-        if account.absences_failure.is_none() && !may_keep_less {
+        let listed = listed(facts, cluster, &timetable.schedule, ledger.policy.as_ref());
+        let own = listed.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
+        let timetable = book.with_past(timetable.with_snapshots(own));
+        if account.has(Deletions) && !may_keep_less {
             book.note_gone(|id| facts.snapshot(id).map(|snapshot| snapshot.state), now);
         }
-        let mut taken = book.add(&sightings, kept, &timetable, now);
+        let mut taken = book.add(&listed, kept, &timetable, now);
 
         // For an earlier time, DLM has since deleted snapshots to make room for later ones.
         let later = cluster.volumes().flat_map(|volume| facts.taken_of(&volume.id));
         let newest = later.filter(|one| one.started > now && timetable.schedule.has_taken(one)).map(|one| one.started);
         let since = newest.max().map_or(now, |at| timetable.schedule.next_run(at)) - kept.window;
         let owing = match in_policy {
-            _ if account.dlm_failure.is_some() || account.other_policy().is_some() => None,
+            _ if !account.has(Dlm) || account.other_policy().is_some() => None,
             _ if facts.is_dlm_stopped && remembered.is_some() => Some(Timetable::without_excuse(timetable.schedule)),
             in_policy => in_policy.and(Some(timetable)),
         };
-        for (run, is_owed) in owing.iter().flat_map(|owing| book.runs_to_judge(owing, since, now)).collect_vec() {
-            for member in cluster.health.all_members().map(|member| &member.key) {
+        if let Some(owing) = &owing {
+            let open = owing.past_runs(now).take_while(|run| *run > book.judged_until && *run >= since).collect_vec();
+            for (&run, member) in
+                iproduct!(open.iter().rev(), cluster.health.all_members().map(|it| &it.key).collect_vec())
+            {
+                let duty = owing.duty(run);
                 let is_taken = taken.get(member).is_some_and(|runs| runs.contains(&run))
-                    || !is_owed && book.has_run_just_before(run, member);
-                let had_volume = cluster.volume_since(member).is_some_and(|since| since < run);
-                let is_proven = || proven_periods(&timetable.schedule, &sightings, member).any(|it| it.contains(&run));
-                if !is_taken && facts.is_meant(cluster, member) && (is_owed && had_volume || is_proven()) {
-                    book.note_lack(run, member, kept);
+                    || duty != Duty::Owed && book.has_run_just_before(run, member);
+                let was_due =
+                    duty != Duty::Unscheduled && cluster.volume_since(member).is_some_and(|since| since < run);
+                let is_proven = || proven_periods(&timetable.schedule, &listed, member).any(|it| it.contains(&run));
+                if !is_taken && facts.is_meant(cluster, member) && (was_due || is_proven()) {
+                    book.note_lack(run, member, duty, kept);
                 }
             }
         }
-        if account.dlm_failure.is_none() {
+        if account.has(Dlm) {
             book.close(&timetable, now);
         }
         for (member, runs) in &mut taken {
             let is_promised = |at| book.runs.get(at).is_some_and(|run| run.snapshots.values().contains(member));
             *runs = runs.iter().filter(|at| **at >= since || is_promised(*at)).copied().collect();
         }
-        observed.insert(kind, Observed { timetable: owing.filter(|_| in_policy.is_some()), taken });
+        observed.insert(kind, ScheduleRuns { timetable: owing.filter(|_| in_policy.is_some()), taken });
         ledger.books.insert(kind, book);
     }
     (ledger, observed)
@@ -95,7 +104,7 @@ pub fn update(facts: &Facts, cluster: &AuditedCluster, stored: &Ledger) -> (Ledg
 /// The ledger of a cluster that isn't audited. Its promises stay while it has volumes, as far as DLM keeps them.
 pub fn carry_over(facts: &Facts, name: &ClusterName, stored: &Ledger) -> Ledger {
     let Facts { account, settings, now, .. } = *facts;
-    let exists = account.volumes.iter().any(|volume| owner(&volume.tags).is_some_and(|(cluster, _)| cluster == *name));
+    let exists = account.volumes.iter().any(|volume| volume.tags.owner().is_some_and(|(cluster, _)| cluster == *name));
     let mut ledger = if exists || account.may_miss_clusters() { stored.clone() } else { Ledger::default() };
     ledger.expire(now, account.records.get(name).and_then(|records| records.deleted_at()));
     for wanted in wanted_schedules(settings) {
@@ -126,15 +135,15 @@ fn terms(facts: &Facts, wanted: &SnapshotSchedule, old: Option<Terms>) -> Option
 }
 
 /// The snapshots that count for the runs of a schedule. `present` is the id of our policy.
-fn sightings<'a>(
+fn listed<'a>(
     facts: &'a Facts,
     cluster: &'a AuditedCluster,
     schedule: &SnapshotSchedule,
     present: Option<&String>,
-) -> Vec<Sighting<'a>> {
+) -> Vec<ListedSnapshot<'a>> {
     let account = facts.account;
     let members = BTreeSet::from_iter(chain!(cluster.etcd.volumes.keys(), cluster.etcd.snapshots.keys()));
-    let mut sightings = Vec::new();
+    let mut listed = Vec::new();
     for member in members {
         let volumes = cluster.etcd.volumes.get(member).into_iter().flatten();
         let of_volumes = volumes.flat_map(|volume| facts.taken_of(&volume.id));
@@ -144,7 +153,7 @@ fn sightings<'a>(
             all.filter(|one| schedule.has_taken(one)).partition(|one| one.schedule() == Some(schedule.name));
         // A snapshot of another schedule stands in for ours if DLM has merged the two.
         let own_runs = BTreeSet::from_iter(own.iter().map(|one| schedule.latest_run(one.started)));
-        let stands_in = |one: &&Snapshot| facts.is_found(one) && !own_runs.contains(&schedule.latest_run(one.started));
+        let stands_in = |one: &&Snapshot| one.is_found() && !own_runs.contains(&schedule.latest_run(one.started));
         for snapshot in chain!(own, others.into_iter().filter(stands_in)) {
             let Some((policy, name)) = snapshot.tags.get(DLM_POLICY).zip(snapshot.schedule()) else { continue };
             let is_of_present_policy = Some(policy) == present;
@@ -153,17 +162,17 @@ fn sightings<'a>(
                 let is_due = schedule.due_run(facts.now) >= schedule.latest_run(snapshot.started);
                 name == schedule.name
                     || is_due && account.policy().is_some_and(|it| it.keeps_as_long(name, schedule.name))
-            } else if is_before_ours && account.dlm_failure.is_none() {
+            } else if is_before_ours && account.has(Dlm) {
                 // A policy that still exists may delete its snapshots at any time.
                 name == schedule.name && !account.policies.ids.contains(policy)
             } else {
                 continue;
             };
             let can_be_promised = stays && snapshot.is_usable() && facts.belongs_to(snapshot, &cluster.name, member);
-            sightings.push(Sighting { snapshot, member, is_of_present_policy, can_be_promised });
+            listed.push(ListedSnapshot { snapshot, member, is_of_present_policy, can_be_promised });
         }
     }
-    sightings
+    listed
 }
 
 /// The periods in which the snapshots of a member's volumes show that the schedule ran as it does now.
@@ -172,10 +181,10 @@ fn sightings<'a>(
 /// two snapshots, unless those are from another start time.
 fn proven_periods(
     schedule: &SnapshotSchedule,
-    sightings: &[Sighting],
+    listed: &[ListedSnapshot],
     member: &MemberKey,
 ) -> impl Iterator<Item = RangeInclusive<Timestamp>> {
-    let own = sightings.iter().filter(|one| one.member == member && one.is_of_present_policy);
+    let own = listed.iter().filter(|one| one.member == member && one.is_of_present_policy);
     let by_volume = own.map(|one| (&one.snapshot.volume_id, one.snapshot.started)).into_group_map();
     by_volume.into_values().filter(|_| schedule.interval_hours == 24).filter_map(|times| {
         let on_time = times.into_iter().sorted().rev().take_while(|time| schedule.is_on_time(*time));

@@ -6,7 +6,7 @@ use std::fmt;
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::ledger::Book;
+use etcd_backup_core::ledger::{Book, Ledger};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -55,14 +55,10 @@ impl Runs {
         Self { taken: self.taken.into_iter().rev().take(room.saturating_sub(self.missing.len())).collect(), ..self }
     }
 
-    /// Each run that DLM has missed, with each member that it has missed.
-    pub fn missed_by<'a>(
-        context: &'a Context,
-        cluster: &AuditedCluster,
-        kind: ScheduleKind,
-    ) -> impl Iterator<Item = (Timestamp, &'a MemberKey)> + use<'a> {
-        let runs = context.tracked(cluster).ledger.runs().filter(move |(of, ..)| *of == kind);
-        runs.flat_map(|(_, at, run)| run.missed.iter().map(move |member| (at, member)))
+    /// Each run that DLM has missed, with each member that it has missed, and whether a change excuses that.
+    pub fn missed_by(ledger: &Ledger, kind: ScheduleKind) -> impl Iterator<Item = (Timestamp, &MemberKey, bool)> {
+        let runs = ledger.runs().filter(move |(of, ..)| *of == kind);
+        runs.flat_map(|(_, at, run)| run.missed.iter().map(move |member| (at, member, run.excused.contains(member))))
     }
 
     pub fn due(&self) -> usize {

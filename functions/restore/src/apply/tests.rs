@@ -215,7 +215,7 @@ fn unexpected_changes_lead_to_another_step() {
         assert_eq!(not_shown_for(6), "ReportFailed:[main/a]");
     }
     // Somebody tags an old volume, untags a new one, or creates one.
-    assert_snapshot!(next(After::RecordControlPlane, |s| s.cluster.volume_mut("main-a").tags = member_tags(MAIN, "a")), @"Untag:[main-a]");
+    assert_snapshot!(next(After::RecordControlPlane, |s| s.cluster.volume_mut("main-a").tags = member_tags(MAIN, "a").into()), @"Untag:[main-a]");
     assert_snapshot!(next(After::Backup, |s| s.cluster.volume_mut("new-b").tags.clear()), @"AddName:[new-b]");
     assert_snapshot!(next(After::RecordControlPlane, |s| s.add("other", member_tags(MAIN, "a"))), @"MemberDuplicated");
     // A control-plane node was launched just before the old volumes were untagged.
@@ -412,7 +412,7 @@ fn a_restore_begins_with_the_volumes_of_earlier_ones() {
     let settings = example::settings();
     let mut theirs = cluster.volumes[0].clone();
     theirs.id = "theirs".into();
-    theirs.tags = crate::tags::at_creation(&theirs.tags, &key, &earlier, &settings);
+    theirs.tags = crate::tags::at_creation(&theirs.tags, &key, &earlier, &settings).into();
     cluster.volumes.push(theirs);
     let restore = after_other_restores(&plan(), &cluster, time("07:30"));
     assert!(restore.has_volume(&"theirs".into()));

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source};
-use etcd_backup_core::cluster::tags::{REPLACED_BY, owner};
+use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState, has_etcd_tag};
 use etcd_backup_core::health::Health;
 use etcd_backup_core::ids::{MemberKey, RestoreId};
@@ -43,7 +43,6 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     }
     let members = members::replacements(situation, &keys, &mut warnings)?;
     warnings.extend(volumes::encryption_warning(situation, &members));
-    warnings.extend(volumes::tags_warning(situation, &members));
     if let (Some(data), Some(spec)) = (&data, situation.spec()) {
         warnings.extend(version_warnings(&data.metadata, spec));
     }
@@ -76,6 +75,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         made_at: now,
         hold: None,
         has_old_data: has_old_data(situation, &health),
+        kept_tags: volumes::kept_tags(situation, &members),
         state,
         bad_backups: health.bad_backups(),
         is_other_cluster: is_other_cluster(situation, data.as_ref()),
@@ -115,7 +115,7 @@ fn untagged_volumes<'a>(situation: &'a Situation, keys: &BTreeSet<MemberKey>) ->
     let last = last.copied().filter(|snapshot| !has_left(snapshot)).collect_vec();
     let is_untagged = |volume: &&Volume| {
         last.iter().any(|snapshot| snapshot.volume_id == volume.id)
-            && owner(&volume.tags).is_none_or(|(cluster, _)| cluster != situation.event.cluster)
+            && volume.tags.owner().is_none_or(|(cluster, _)| cluster != situation.event.cluster)
             && !volume.tags.contains_key(REPLACED_BY)
             && volume.state != VolumeState::Error
     };

@@ -65,7 +65,6 @@ fn of_warning(plan: &Plan, warning: &Warning, backups: &Backups) -> Option<Hold>
         | Warning::EncryptionDiffers(_)
         | Warning::TagsDropped(_)
         | Warning::TagsDemanded(_)
-        | Warning::TagsKept(_)
         // Copies are only used if somebody asks for them, or if nothing else can be read.
         | Warning::OlderCopies
         | Warning::Copies

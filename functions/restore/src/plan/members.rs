@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_core::cluster::tags::{Membership, is_findable};
+use etcd_backup_core::cluster::tags::is_findable;
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN, MemberKey};
 use etcd_backup_core::restore::{Problem, Replacement, Warning};
@@ -176,7 +176,7 @@ fn old_volumes<'a>(situation: &'a Situation, key: &MemberKey) -> Vec<&'a Volume>
     let volumes = situation.volumes().remove(key).unwrap_or_default();
     let is_found = |volume: &&Volume| is_findable(&situation.event.cluster, &key.etcd_cluster, &volume.tags);
     let (found, mut hidden): (Vec<_>, Vec<_>) = volumes.into_iter().partition(is_found);
-    let is_well_tagged = |volume: &&Volume| matches!(Membership::of(&volume.tags), Some(Ok(_)));
+    let is_well_tagged = |volume: &&Volume| matches!(volume.tags.membership(), Some(Ok(_)));
     let current = found.into_iter().filter(is_well_tagged).max_by_key(|volume| volume.attachment.is_some());
     hidden.sort_by_key(|volume| (volume.attachment.is_none(), volume.is_staged(), volume.created));
     current.into_iter().chain(hidden).collect()

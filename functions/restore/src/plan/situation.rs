@@ -75,6 +75,7 @@ impl Situation<'_> {
             volumes: inventory.volumes.iter().collect(),
             etcd: &self.cluster(),
             nodes: &inventory.control_plane_nodes,
+            last_members: &[],
             listed_members: &[],
             has_groups: inventory.groups.iter().any(|group| group.runs_etcd),
             state_store: &inventory.state_store,

@@ -26,7 +26,7 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
     let snapshot = situation.cluster().snapshots.get(key).map(|all| all[0]);
     let copy_of = situation.copies().and_then(|copies| copies.get(key));
     let (mut kind, tags) = match old {
-        Some(old) => (old.kind.clone(), old.tags.clone()),
+        Some(old) => (old.kind.clone(), Tags::clone(&old.tags)),
         None => {
             let tags = snapshot.map(|snapshot| Tags::clone(&snapshot.tags)).unwrap_or_default();
             (kind_of_lost_volume(situation.member_spec(key), snapshot), tags)
@@ -69,11 +69,12 @@ fn split_inherited(situation: &Situation, key: &MemberKey, tags: Tags) -> (Tags,
         .partition(|(key, value)| tags::is_always_inherited(key, situation.settings) || is_label(key, value))
 }
 
-/// A warning about the tags that new volumes only get because they may be cloud labels.
-pub fn tags_warning(situation: &Situation, members: &BTreeMap<MemberKey, Replacement>) -> Option<Warning> {
+/// See [`Plan::kept_tags`](etcd_backup_core::restore::Plan::kept_tags).
+pub fn kept_tags(situation: &Situation, members: &BTreeMap<MemberKey, Replacement>) -> BTreeSet<String> {
     let keys = members.values().filter_map(|member| member.new.as_ref()).flat_map(|new| new.tags.keys());
-    let kept = BTreeSet::from_iter(keys.filter(|key| !tags::is_always_inherited(key, situation.settings)).cloned());
-    (situation.spec().is_none() && !kept.is_empty()).then(|| Warning::TagsKept(kept.into_iter().collect()))
+    keys.filter(|key| situation.spec().is_none() && !tags::is_always_inherited(key, situation.settings))
+        .cloned()
+        .collect()
 }
 
 /// The volume that kops would create. Source: kops, `pkg/model/master_volumes.go`.

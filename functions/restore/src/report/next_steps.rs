@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::volume_name;
 use etcd_backup_core::cluster::{create_tags, is_quorum};
-use etcd_backup_core::format::{NO_KOPS, list};
+use etcd_backup_core::format::{NO_KOPS, list, sanitize};
 use etcd_backup_core::ids::{BackupId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::restore::{Action, Drift, Event, Hold, IDLE_MAX, MovedVolume, Plan, Restore, Stage};
 use etcd_backup_core::shell::{Shell, ShellCommand};
@@ -43,6 +43,7 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
             .command(shell.etcd_backup("backup", plan.cluster())),
         );
     }
+    steps.extend(kept_tags(plan));
     if plan.hold == Some(Hold::UnreadBackups) {
         steps.push(
             "Newer backups may exist. To lose less, first solve the warning's cause, and then plan again.".into(),
@@ -202,6 +203,7 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
     }
     steps.extend(repairs(&restore.drift, shell));
     steps.extend(dropped_tags(restore, shell));
+    steps.extend(kept_tags(plan));
     let members = plan.members.keys();
     let left_out = list(members.filter(|key| !restore.volumes.contains_key(key)));
     if !left_out.is_empty() {
@@ -223,6 +225,16 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
         );
     }
     steps
+}
+
+fn kept_tags(plan: &Plan) -> Option<Advice> {
+    (!plan.kept_tags.is_empty()).then(|| {
+        advice!(
+            "Without kops's spec, the new volumes also get these tags: {}. If one is a mark for deletion, remove it from \
+             them right after the restore.",
+            list(plan.kept_tags.iter().map(|key| sanitize(key)))
+        )
+    })
 }
 
 /// One command for each tag, so that a person can leave out a line.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::{control_plane, ec2};
-use etcd_backup_core::cluster::tags::{ETCD, owner};
+use etcd_backup_core::cluster::tags::ETCD;
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, MAIN};
@@ -47,7 +47,7 @@ pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName,
         with_groups.into_iter().map(|(name, nodes)| (name, Found { is_stopped: nodes == 0, ..Found::default() }));
     let mut clusters = BTreeMap::from_iter(with_groups);
     for volume in volumes {
-        if let Some((cluster, _)) = owner(&volume.tags) {
+        if let Some((cluster, _)) = volume.tags.owner() {
             clusters.entry(cluster).or_default().volumes.push(volume);
         }
     }

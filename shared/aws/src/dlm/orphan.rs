@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use aws_sdk_dlm::types::Schedule;
-use etcd_backup_core::cluster::tags::{DLM_POLICY, cluster_of};
+use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, has_etcd_tag};
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::ids::{SnapshotId, VolumeId};
@@ -78,7 +78,7 @@ impl Policies {
     }
 
     fn orphan(&self, snapshot: &Snapshot, volume: Option<&Volume>, is_skipped: bool) -> Option<Orphan> {
-        let cluster = cluster_of(&snapshot.tags).filter(|_| self.owns(snapshot))?;
+        let cluster = snapshot.tags.cluster().filter(|_| self.owns(snapshot))?;
         let schedules = self.ours.iter().take(1).flat_map(|policy| policy.details.schedules());
         let named = schedules.filter(|schedule| snapshot.schedule().is_none_or(|name| schedule.name() == Some(name)));
         match named.map(|schedule| longest_retention(schedule).unwrap_or(SignedDuration::MAX)).max() {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, Source, Verification};
-use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR, cluster_of};
+use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
@@ -296,7 +296,7 @@ fn by_retention(snapshot: &Snapshot, orphan: &Orphan, request: &Request) -> Prun
 /// Why a snapshot may be deleted one day. `None` unless our DLM policy or a restore has made it for this cluster.
 fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Option<PruneReason> {
     let tag = |key: &str| snapshot.tags.get(key).map(String::as_str);
-    let owner = cluster_of(&snapshot.tags);
+    let owner = snapshot.tags.cluster();
     if snapshot.state == SnapshotState::Archived {
         None
     } else if snapshot.is_copy() {

@@ -1,7 +1,6 @@
 //! Each case starts from a healthy cluster with one member, and changes one thing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::dlm::{Policies, Policy};
@@ -105,7 +104,7 @@ impl World {
             kind: VolumeKind::default(),
             encryption: None,
             attachment: None,
-            tags: tags(text),
+            tags: tags(text).into(),
         });
         self
     }
@@ -134,7 +133,7 @@ impl World {
             started: NOW - days(age_days),
             size_gib: 1,
             encryption: None,
-            tags: Arc::new(tags),
+            tags: tags.into(),
         });
         self.having('A')
     }

@@ -113,15 +113,15 @@ impl Difference {
         let is_wanted = |key: &[u8]| Key::parse(key).is_some_and(|key| is_wanted(&key));
         let [before, after] = databases.map(|database| database.index(&is_wanted));
         let (before, after) = (before?, after?);
-        let mut different = Vec::from_iter(before.keys().filter(|key| !after.contains_key(*key)).map(|key| &**key));
-        for (key, position) in in_file_order(&after).into_iter().filter(|(key, _)| is_wanted(key)) {
+        let mut different = Vec::from_iter(before.iter().map(|(key, _)| key).filter(|key| after.get(key).is_none()));
+        for (key, position) in in_file_order(&after) {
             match before.get(key) {
                 Some(old) if databases[0].value(old)? == databases[1].value(position)? => {}
                 _ => different.push(key),
             }
         }
         let (mut begun, mut others) = (Vec::new(), Vec::new());
-        for key in different.into_iter().filter(|key| is_wanted(key)).sorted_unstable() {
+        for key in different.into_iter().sorted_unstable() {
             let positions = [&before, &after].map(|index| index.get(key).copied());
             let difference = Self { key: key.into(), positions };
             let versions = difference.read(databases)?;

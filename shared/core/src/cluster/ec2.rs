@@ -1,16 +1,16 @@
 //! Volumes, snapshots, instances and autoscaling groups, as EC2 shows them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::resource_tags::ResourceTags;
 use super::tags::{
-    CLUSTER, DLM_SCHEDULE, REPLACED_BY, RESTORE, ROLE_CONTROL_PLANE, ROLE_MASTER, Tags, WRITTEN_FOR, cluster_of,
+    CLUSTER, DLM_SCHEDULE, REPLACED_BY, RESTORE, ROLE_CONTROL_PLANE, ROLE_MASTER, WRITTEN_FOR, cluster_of,
     has_etcd_tag, is_of_pod, owner,
 };
-use crate::ids::{ClusterName, InstanceId, SnapshotId, VolumeId};
+use crate::ids::{ClusterName, InstanceId, MemberKey, SnapshotId, VolumeId};
 
 /// An EBS volume that isn't being deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Volume {
     pub encryption: Option<Encryption>,
     /// `None` if it isn't attached.
     pub attachment: Option<Attachment>,
-    pub tags: Tags,
+    pub tags: ResourceTags,
 }
 
 impl Volume {
@@ -100,7 +100,7 @@ pub struct Snapshot {
     /// `None` if it isn't encrypted.
     pub encryption: Option<Encryption>,
     /// All its tags. Snapshots of one volume usually share them.
-    pub tags: Arc<Tags>,
+    pub tags: ResourceTags,
 }
 
 /// Whether a snapshot can be used.
@@ -122,10 +122,20 @@ impl Snapshot {
         !self.is_copy() && [SnapshotState::Pending, SnapshotState::Completed].contains(&self.state)
     }
 
+    /// Whether a restore finds it by its tags.
+    pub fn is_found(&self) -> bool {
+        matches!(self.tags.membership(), Some(Ok(_)))
+    }
+
+    /// Whether its tags make it a backup of this member.
+    pub fn counts_for(&self, cluster: &ClusterName, key: &MemberKey) -> bool {
+        matches!(self.tags.membership(), Some(Ok(own)) if own.cluster == *cluster && own.key == *key)
+    }
+
     /// Whether its tags name a member of `main`, or only a cluster, as after a person has tagged a copy.
     pub fn may_be_of_main(&self) -> bool {
         let only_names_cluster = || self.tags.keys().filter(|key| *key != WRITTEN_FOR).eq([CLUSTER]);
-        owner(&self.tags).map_or_else(only_names_cluster, |(_, key)| key.is_main())
+        self.tags.owner().map_or_else(only_names_cluster, |(_, key)| key.is_main())
     }
 
     /// Whether it is of the root volume of a control-plane node, which has the cluster's private keys.

@@ -70,7 +70,7 @@ fn attached(id: &str, tags: Tags) -> Volume {
             delete_on_termination: false,
             since: Timestamp::UNIX_EPOCH,
         }),
-        tags,
+        tags: tags.into(),
     }
 }
 
@@ -91,6 +91,7 @@ fn health_with(volumes: &[Volume], backups: &Backups, state_store: &StateStore) 
         volumes: volumes.iter().collect(),
         etcd: &Cluster::find(name, volumes, []),
         nodes: &[("i-1".into(), node)].into(),
+        last_members: &[],
         listed_members: &[],
         has_groups: true,
         state_store,

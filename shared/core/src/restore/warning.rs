@@ -62,10 +62,9 @@ pub enum Warning {
     /// A volume of `main` that only its snapshots show.
     Untagged(VolumeId),
     KeysetsMissing(MissingKeysets),
-    /// The keys of undeclared tags that are left out, or kept because EC2 demands one, or kept for lack of a spec.
+    /// The keys of undeclared tags that are left out, or that are only kept because EC2 demands one.
     TagsDropped(Truncated<String, 10>),
     TagsDemanded(Truncated<String, 10>),
-    TagsKept(Truncated<String, 10>),
     // During a restore
     NoRollback(VolumeId, AwsError),
     NotAttached(MemberKey, String),
@@ -240,11 +239,6 @@ impl Warning {
             Self::TagsDropped(keys) => advice!(
                 "The new volumes don't get these tags of the old ones, because one may be a mark for deletion: {}. The \
                  last steps of the restore show how to add them.",
-                tag_keys(keys)
-            ),
-            Self::TagsKept(keys) => advice!(
-                "Without kops's spec, it is unknown which tags are declared, so the new volumes also get these: {}. If \
-                 one is a mark for deletion, remove it right after the restore.",
                 tag_keys(keys)
             ),
             Self::KeysetsMissing(missing) => missing.text().topic("state_store_unsafe"),

@@ -40,7 +40,7 @@ pub struct BackupStore {
     pub etcd_cluster: EtcdClusterName,
     /// Usually `<state store>/<cluster>/backups/etcd/<etcd cluster>`.
     pub location: S3Prefix,
-    /// The paths of the files in it, without the [`BACKUP_DATA`] of complete backups.
+    /// The paths of the files in it.
     pub files: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,

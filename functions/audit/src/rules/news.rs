@@ -1,0 +1,54 @@
+//! Judges an audit against the histories: what is news, which incidents have ended, and what to remember.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use itertools::{Itertools, chain};
+
+use super::Results;
+use super::evidence::Audited;
+use crate::memory::Notes;
+use crate::memory::history::{Incident, past_incidents};
+use crate::model::Subject;
+use crate::model::cause::FindingKey;
+use crate::track::Context;
+
+#[derive(Default)]
+pub struct News {
+    pub notes: BTreeMap<Subject, Notes>,
+    pub new: BTreeMap<Subject, BTreeSet<FindingKey>>,
+    /// The findings that wait for a second audit.
+    pub unconfirmed: BTreeMap<Subject, BTreeSet<FindingKey>>,
+    pub ended: Vec<(Subject, Incident)>,
+}
+
+impl News {
+    pub fn new(context: &Context, results: &Results) -> Self {
+        let (memory, now, rules) = (&context.account.memory, context.now, super::all());
+        let symptoms = results.symptoms.iter().into_group_map_by(|finding| &finding.cluster);
+        let audited = context.clusters.keys().cloned().map(Some);
+        let lost = memory.lost_incidents();
+        let known = chain!(symptoms.keys().copied(), memory.all().map(|(subject, _)| subject), &lost).cloned();
+        let mut news = Self::default();
+        for subject in BTreeSet::from_iter(chain!([None], audited, known)) {
+            let own = symptoms.get(&subject).map_or(&[][..], Vec::as_slice);
+            let mut notes = context.notes(&subject);
+            if lost.contains(&subject) {
+                notes.history.incident = Some(Incident::new(now));
+            }
+            let evidence = Audited::new(context, results, &rules, &subject, own);
+            let changes = notes.history.add(&evidence);
+            notes.past_incidents = past_incidents(&memory.of(&subject).past_incidents, changes.ended.as_ref(), now);
+            news.ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
+            news.new.insert(subject.clone(), changes.new);
+            news.unconfirmed.insert(subject.clone(), notes.history.unsent(&notes.history.seen));
+            news.notes.insert(subject, notes);
+        }
+        let open = news.notes.iter().filter(|(_, notes)| notes.history.incident.is_some());
+        let with_incident = open.filter_map(|(subject, _)| subject.clone()).collect();
+        let (stored, of_account) = (memory.of(&None), news.notes.entry(None).or_default());
+        of_account.with_incident = with_incident;
+        (of_account.first_audit_at, of_account.last_audit_at) = (stored.first_audit_at.or(Some(now)), Some(now));
+        of_account.own_topic_since = context.settings.has_own_topic.then(|| stored.own_topic_since.unwrap_or(now));
+        news
+    }
+}
