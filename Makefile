@@ -93,7 +93,7 @@ clean: ## Delete everything that was built or installed
 
 .venv/bin/uv:
 	@$(BASE_PYTHON) -m venv --clear .venv
-	@$(PIP) install --quiet uv==0.13.15
+	@$(PIP) install --quiet uv==0.14.1
 
 # The file `installed` is created last, so that an interrupted installation is repeated.
 %/installed: | .venv/bin/uv
