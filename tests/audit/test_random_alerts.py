@@ -31,8 +31,6 @@ VOLUMES, SNAPSHOTS, GROUPS = "ec2 DescribeVolumes", "ec2 DescribeSnapshots", "au
 STORE_DOWN, RECORDS, WRITES, TWICE = "s3 *", "dynamodb Scan", "dynamodb PutItem", "twice"
 TROUBLES = [VOLUMES, SNAPSHOTS, GROUPS, STORE_DOWN, RECORDS, WRITES, TWICE, "dlm *", "ec2 DescribeInstances"]
 TROUBLES += ["ec2 DescribeLockedSnapshots"]
-# Without both, a lost cluster can't be told from a deletion that was accepted.
-GROUPS_AND_RECORDS = "both"
 LOST_ANSWERS = ["sns Publish", "dynamodb PutItem", "dynamodb GetItem"]
 
 
@@ -156,7 +154,6 @@ def of_cluster(aws, stack, cluster):
         "no etcd volumes",
         cluster.lose_volumes,
         lambda: aws.restore({"cluster": cluster.name}),
-        needs=(VOLUMES, GROUPS_AND_RECORDS),
     )
     yield Fault(
         cluster,
@@ -230,7 +227,6 @@ def test_each_fault_pages_once_and_resolved_is_true(aws, seed):
         finally:
             for failure in [*outages, lost]:
                 failure.count = 0
-        troubles |= {GROUPS_AND_RECORDS} if troubles >= {GROUPS, RECORDS} else set()
         for fault in faults:
             if WRITES in troubles and fault not in lasting and aws.now < fault.forgotten_at + timedelta(minutes=15):
                 fault.forgotten_at += timedelta(minutes=15)

@@ -1,10 +1,13 @@
 """Each rule fires and clears with its own sources, whatever else fails. Two audits of one moment confirm nothing."""
 
+import json
+
 import pytest
 import yaml
 
 from harness.aws import SCHEDULED_EVENT
 from harness.cases import cases
+from harness.lambda_runtime import ROOT
 from harness.stack import STORE, Stack, at_time, delete_policy, down, metric
 
 NAME = "k8s.mycompany.tld"
@@ -52,15 +55,22 @@ def test_an_accepted_deletion_stays_quiet_while_the_records_fail(aws, operation,
     assert pages(subjects + stack.run(minutes=0 if then == "rebuild" else 45)) == []
 
 
-@pytest.mark.parametrize(("service", "is_blank"), cases([("dynamodb", False)], [("dynamodb", True), ("s3", False)]))
-def test_a_loss_alerts_without(aws, service, is_blank):
+@pytest.mark.parametrize(
+    ("services", "is_blank"),
+    cases(
+        [("dynamodb", False)],
+        [("dynamodb", True), ("dynamodb s3", True), ("s3", False), ("dynamodb autoscaling", False)],
+    ),
+)
+def test_a_loss_alerts_without(aws, services, is_blank):
     stack, cluster = running(aws)
     stack.working.clear()
     cluster.lose_volumes()
     if is_blank:
         aws.advance(minutes=1)
         cluster.update_by_kops()
-    down(aws, service, "*")
+    for service in services.split():
+        down(aws, service, "*")
     assert LOST in stack.run(minutes=30, only=AUDIT)
 
 
@@ -181,3 +191,31 @@ def test_an_etcd_cluster_is_only_missed_if_the_last_spec_had_it(aws, events):
         assert stack.run(minutes=15, only=AUDIT) == []
     down(aws, "s3", "*")
     assert pages(stack.run(minutes=30, only=AUDIT)) == ([LOST] if events == "lost" else [])
+
+
+def begin_incident(aws, incident):
+    """Returns the stack, and what ends the incident."""
+    stack, cluster = running(aws)
+    key, s3 = cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml"), aws.boto("s3")
+    if incident == "lost":
+        cluster.lose_volumes()
+        return stack, lambda: aws.restore({"cluster": NAME})
+    if incident == "no-keys":
+        s3.delete_object(**key)
+        return stack, lambda: s3.put_object(**key, Body=b"secret")
+    aws.dlm_misses_runs = True
+    at_time(aws, "07:20")
+    return stack, lambda: setattr(aws, "dlm_misses_runs", False)
+
+
+@pytest.mark.parametrize("incident", cases(["lost"], ["no-keys", "dead-dlm"]))
+def test_an_update_from_the_first_records_of_format_2_repeats_no_alert_and_resolves_once(aws, incident):
+    """Commit 1a62017d has stored these after the same steps. Their runs are left out, because ids are random."""
+    stack, mend = begin_incident(aws, incident)
+    stack.run(minutes=45, only=("restore",))
+    for key, record in json.loads((ROOT / "tests/fixtures/alerts-format-2.json").read_text())[incident].items():
+        item = {"cluster": {"S": key}, "version": {"S": "1"}, "record": {"S": json.dumps(record)}}
+        aws.boto("dynamodb").put_item(TableName="restores", Item=item)
+    assert stack.run(minutes=30) == []
+    mend()
+    assert [subject.partition(":")[0] for subject in pages(stack.run(minutes=90))] == ["RESOLVED"]

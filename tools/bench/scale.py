@@ -1,32 +1,43 @@
 """How the scheduled work grows with the number of clusters."""
 
+import os
 from datetime import datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from harness.aws import SCHEDULED_EVENT, Aws
 from harness.large_account import large_account
-from measuring import cost_of, peak_kib, report, report_target
+from measuring import RELEASE, cost_of, peak_kib, programs_in, report, report_target
 
 CLUSTERS_MAX = 500
+# `MemorySize` of the function audit in template.yaml.
+AUDIT_MIB = 512
 
 
 def large_audit(aws: Aws) -> None:
-    """Three audits in one process, as Lambda runs them. The first has to save a record for each cluster."""
-    peak = 0
-    for clusters in (50, CLUSTERS_MAX):
-        aws.reset()
-        with large_account(aws, clusters):
-            with cost_of(aws) as cost:
-                for _ in range(3):
-                    text = aws.invoke("audit", {"alert": "changes"})["text"]
-                peak = peak_kib(aws, "audit")
-        assert text.startswith(f"OK: {clusters} clusters"), text[:2000]
-        report(
-            f"large_audit: {clusters} clusters, {cost.round_trips // 3} round trips, CPU", cost.cpu_seconds / 3, peak
-        )
-    report_target(f"MiB at {CLUSTERS_MAX} clusters", peak / 1024, 200)
+    """Three audits in one process, as Lambda runs them. The first has to save a record for each cluster.
+
+    `BEFORE` is the folder with the programs of another release build.
+    """
+    _audit_cost(aws, 50, RELEASE)
+    cpu_seconds, peak = _audit_cost(aws, CLUSTERS_MAX, RELEASE)
+    report_target(f"MiB at {CLUSTERS_MAX} clusters", peak / 1024, AUDIT_MIB * 0.8)
+    if before := os.environ.get("BEFORE"):
+        report_target("CPU beside BEFORE, ratio", cpu_seconds / _audit_cost(aws, CLUSTERS_MAX, Path(before))[0], 1)
+
+
+def _audit_cost(aws: Aws, clusters: int, folder: Path) -> tuple[float, int]:
+    aws.reset()
+    with programs_in(folder.absolute()), large_account(aws, clusters):
+        with cost_of(aws) as cost:
+            for _ in range(3):
+                text = aws.invoke("audit", {"alert": "changes"})["text"]
+            peak = peak_kib(aws, "audit")
+    assert text.startswith(f"OK: {clusters} clusters"), text[:2000]
+    report(f"large_audit: {clusters} clusters, {cost.round_trips // 3} round trips, CPU", cost.cpu_seconds / 3, peak)
+    return cost.cpu_seconds / 3, peak
 
 
 def daily_runs(aws: Aws) -> None:

@@ -106,7 +106,9 @@ impl Sender<'_> {
         let mut record: Record<Timestamp> = self.records().read(REPORT).await.unwrap_or_default();
         let (last, first_audit_at) = (record.latest().copied(), context.account.memory.of(&None).first_audit_at);
         if [last, last.or(first_audit_at)].into_iter().any(|since| weekly::is_due(since, context.now)) {
-            self.publish(weekly::report(context, audit, self.invocation), audit).await?;
+            let is_confirmed =
+                !self.results.has_any_critical() || listed.iter().any(|one| one.severity == Severity::Critical);
+            self.publish(weekly::report(context, audit, is_confirmed, self.invocation), audit).await?;
             (record.key, record.entries) = (REPORT.to_owned(), vec![context.now]);
             drop(self.records().save(&mut record).await);
         }

@@ -149,8 +149,8 @@ impl<'a> Facts<'a> {
                 && cluster.records.is_none_or(|records| records.accepted.is_none())
                 && last_before.is_from_before_name_reuse(&cluster.etcd, store)
         } else {
-            // A person may have accepted a deletion, unless the keys show that there was none.
-            !store.keys.written_at().is_ok_and(|at| at.is_some_and(|at| at <= last_before.at))
+            // New keys show a deletion, which a person may have accepted.
+            store.keys.written_at().is_ok_and(|at| at > Some(last_before.at))
         };
         // Without a stack, no check accepts it, and nobody is paged.
         is_new

@@ -106,7 +106,7 @@ impl Timetable {
         let is_at_start_time = SnapshotSchedule { interval_hours: 24, ..self.schedule }.latest_run(run) == run;
         if run >= self.due_from || was_owed_before {
             Duty::Owed
-        } else if run > self.times_since && is_at_start_time {
+        } else if run > self.times_since && (is_at_start_time || run <= self.changed_at) {
             Duty::Excused
         } else {
             Duty::Unscheduled

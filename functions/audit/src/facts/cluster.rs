@@ -11,7 +11,9 @@ use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, 
 use etcd_backup_core::lock::{Lock, Locks};
 use etcd_backup_core::restore::{Check, Problem, Record, Restore, Stage};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
-use etcd_backup_core::state_store::{BackupStore, BackupStoreProblem, CREATED, Deletion, MissingKeysets, StateStore};
+use etcd_backup_core::state_store::{
+    BackupStore, BackupStoreProblem, CREATED, Deletion, Files, MissingKeysets, StateStore,
+};
 use etcd_backup_records::Remembered;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
@@ -84,7 +86,8 @@ impl<'a> AuditedCluster<'a> {
         // While Auto Scaling doesn't answer, a cluster has its groups unless it may be one that was deleted.
         let notes = account.memory.of(&Some(name.clone()));
         let was_deleted = notes.history.sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
-        let may_have_groups = !account.has(Groups) && account.has(Records) && !was_deleted;
+        let may_have_groups =
+            !account.has(Groups) && !was_deleted && (account.has(Records) || state_store.files() == Files::Present);
         let health = Health::of(&Observation {
             name: &name,
             volumes: all_volumes.clone(),

@@ -31,7 +31,8 @@ pub fn is_due(last: Option<Timestamp>, now: Timestamp) -> bool {
     last.map_or(days.is_zero(), |last| TimeZone::UTC.to_datetime(last + days).date() < today)
 }
 
-pub fn report(context: &Context, audit: &Audit, invocation: &Invocation) -> Alert {
+/// `is_confirmed` is false if the audit only has critical findings that no second one has confirmed.
+pub fn report(context: &Context, audit: &Audit, is_confirmed: bool, invocation: &Invocation) -> Alert {
     let now = context.now;
     let heading = invocation.subject(&format!("The week from {} to {}", utc(now - WEEK), utc(now)));
     let clusters = worst_first(audit).map(|summary| of_cluster(context, &context.clusters[&summary.cluster], summary));
@@ -41,7 +42,8 @@ pub fn report(context: &Context, audit: &Audit, invocation: &Invocation) -> Aler
         let name = subject.as_ref().map_or("the account", |name| name.as_str());
         Some(format!("Incidents of {name}: {}", incidents(context, subject).filter(|_| !is_listed)?))
     });
-    let first = format!("{heading}.\nNow: {}", headline(audit));
+    let state = if is_confirmed { headline(audit) } else { "A new finding waits for a second audit".to_owned() };
+    let first = format!("{heading}.\nNow: {state}");
     let text = chain!([first], limited(clusters, CLUSTERS_MAX, "cluster"), unlisted).join("\n\n");
     Alert { subject: invocation.subject("Weekly report of the etcd backups"), text, next_steps: Vec::new() }
 }

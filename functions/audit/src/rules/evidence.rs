@@ -46,7 +46,7 @@ impl<'a> Audited<'a> {
     /// Whether a restore has finished since a finding was sent, and something newer than that restore shows it.
     fn has_returned(&self, sent: &Sent) -> bool {
         let Some(restored_at) =
-            self.cluster().and_then(|one| came_back_at(one, self.now())).filter(|at| *at > sent.since)
+            self.cluster().and_then(|one| came_back_at(self.context, one)).filter(|at| *at > sent.since)
         else {
             return false;
         };
@@ -160,10 +160,12 @@ impl Evidence for Audited<'_> {
 /// When the last restore of a cluster has finished.
 ///
 /// If the stack doesn't know it, the volumes show it. If those are lost again, kops's last backup does.
-fn came_back_at(cluster: &AuditedCluster, now: Timestamp) -> Option<Timestamp> {
+fn came_back_at(context: &Context, cluster: &AuditedCluster) -> Option<Timestamp> {
+    let now = context.now;
     let recorded = cluster.restores.done().filter_map(|restore| restore.done_at()).max();
     let by_volumes = cluster.etcd.restored_at().filter(|_| cluster.is_running());
-    let is_gone = matches!(cluster.health.state(), ClusterState::Lost | ClusterState::Deleted(_));
+    let is_gone = matches!(cluster.health.state(), ClusterState::Lost | ClusterState::Deleted(_))
+        && context.sources.has_all(&Some(cluster.name.clone()), &[Nodes]);
     let store = cluster.state_store.backup_store(&MAIN.into()).filter(|_| is_gone);
     let by_kops = store.and_then(|store| store.newest_backup(now)).map(|backup| backup.at).filter(|at| *at <= now);
     recorded.max(by_volumes).max(by_kops)
