@@ -23,8 +23,12 @@ Parameters:
   # It has no default. Without the state store, a restore misses the newest backups, so that must be a choice.
   StateStore:
     Type: String
-    AllowedPattern: '^(none|s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?(,s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?)*)$'
-    ConstraintDescription: must be the value of KOPS_STATE_STORE, such as s3://my-kops-state, or the word none
+    AllowedPattern: '^(none|s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?(,s3://[A-Za-z0-9_.-]{3,255}(/[^,/\s]+)*/?){0,29})$'
+    # IAM's policies have room for no more.
+    MaxLength: 1024
+    ConstraintDescription: >-
+      must be the value of KOPS_STATE_STORE, such as s3://my-kops-state, or the word none. Up to 30 state stores fit, with
+      1,024 characters in all
     Description: >-
       The state store of kops, s3://bucket or s3://bucket/prefix. Separate several by commas. Restores use the backups that
       kops makes there every 15 minutes, and the audit warns if a file is missing without which etcd could be emptied. With
@@ -141,8 +145,11 @@ Parameters:
     Description: >-
       Optional. ARN of an existing SNS topic for the alerts, in this Region but in any account. AlertEmail is then ignored.
   KmsKeyArns:
-    Type: CommaDelimitedList
+    # A list can't have a limit. IAM's policies have room for no more.
+    Type: String
     Default: ''
+    AllowedPattern: '^( *[^, ]{1,90} *(, *[^, ]{1,90} *){0,29})?$'
+    ConstraintDescription: must be the ARNs of at most 30 keys, separated by commas
     Description: >-
       Optional. ARNs of the customer managed KMS keys that encrypt etcd volumes or the state store, separated by commas.
       Add the account's default key for EBS if it is a customer managed key. An alias doesn't work, not even as an ARN.
@@ -161,7 +168,7 @@ Conditions:
   LimitsDlmRole: !Not [!Equals [!Ref PermissionsBoundary, none]]
   HasBoundary: !And [!Condition LimitsDlmRole, !Not [!Equals [!Ref PermissionsBoundary, '']]]
   IsBoundaryArn: !Equals [!Select [0, !Split [':', !Ref PermissionsBoundary]], arn]
-  HasKmsKeys: !Not [!Equals [!Join ['', !Ref KmsKeyArns], '']]
+  HasKmsKeys: !Not [!Equals [!Ref KmsKeyArns, '']]
   HasStateStore: !Not [!Equals [!Ref StateStore, none]]
   DeletesRootSnapshots: !Equals [!Ref DeleteRootSnapshots, 'true']
   LocksSnapshots: !Not [!Equals [!Ref SnapshotLock, none]]
@@ -400,7 +407,7 @@ Resources:
               - HasKmsKeys
               - Effect: Allow
                 Action: kms:Decrypt
-                Resource: !Ref KmsKeyArns
+                Resource: !Split [',', !Join ['', !Split [' ', !Ref KmsKeyArns]]]
                 Condition: {StringLike: {kms:ViaService: 's3.*.amazonaws.com'}}
               - !Ref AWS::NoValue
             - !If
@@ -439,6 +446,7 @@ Resources:
       Policies:
         - !Ref SendAlerts
         - !Ref ReadBackups
+        - !If [HasKmsKeys, !Ref ReadKeys, !Ref AWS::NoValue]
         - Version: '2012-10-17'
           Statement:
             - Effect: Allow
@@ -628,7 +636,7 @@ Resources:
                   - kms:GenerateDataKeyWithoutPlaintext
                   - kms:ReEncryptFrom
                   - kms:ReEncryptTo
-                Resource: !Ref KmsKeyArns
+                Resource: !Split [',', !Join ['', !Split [' ', !Ref KmsKeyArns]]]
                 Condition:
                   StringEquals:
                     kms:ViaService: !Sub 'ec2.${AWS::Region}.amazonaws.com'
@@ -663,6 +671,28 @@ Resources:
               Resource: '*'
               Condition: {StringLike: {kms:ViaService: 'sns.*.amazonaws.com'}}
 
+  # The keys would leave no room for the state stores in ReadBackups.
+  ReadKeys:
+    Type: AWS::IAM::ManagedPolicy
+    Condition: HasKmsKeys
+    Properties:
+      Description: Decrypt the backups of etcd
+      PolicyDocument:
+        Version: '2012-10-17'
+        Statement:
+          # EBS needs this to read a snapshot. A plan also asks KMS itself whether a key is enabled.
+          - Effect: Allow
+            Action: kms:DescribeKey
+            Resource: !Split [',', !Join ['', !Split [' ', !Ref KmsKeyArns]]]
+          - Effect: Allow
+            Action: kms:Decrypt
+            Resource: !Split [',', !Join ['', !Split [' ', !Ref KmsKeyArns]]]
+            Condition:
+              StringLike:
+                kms:ViaService:
+                  - !Sub ec2.${AWS::Region}.amazonaws.com
+                  - s3.*.amazonaws.com
+
   # These permissions give access to the Secrets in etcd's backups.
   ReadBackups:
     Type: AWS::IAM::ManagedPolicy
@@ -678,24 +708,6 @@ Resources:
             Action: [ebs:ListSnapshotBlocks, ebs:GetSnapshotBlock]
             Resource: !Sub arn:${AWS::Partition}:ec2:${AWS::Region}::snapshot/*
             Condition: {'Null': {aws:ResourceTag/KubernetesCluster: 'false'}}
-          # EBS needs this to read a snapshot. A plan also asks KMS itself whether a key is enabled.
-          - !If
-            - HasKmsKeys
-            - Effect: Allow
-              Action: kms:DescribeKey
-              Resource: !Ref KmsKeyArns
-            - !Ref AWS::NoValue
-          - !If
-            - HasKmsKeys
-            - Effect: Allow
-              Action: kms:Decrypt
-              Resource: !Ref KmsKeyArns
-              Condition:
-                StringLike:
-                  kms:ViaService:
-                    - !Sub ec2.${AWS::Region}.amazonaws.com
-                    - s3.*.amazonaws.com
-            - !Ref AWS::NoValue
           - Effect: Allow
             Action: [dynamodb:GetItem, dynamodb:UpdateItem]
             Resource: !GetAtt Restores.Arn

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from harness.images import put_on, replaced_image
+from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import apply, ask, calls_of, changes, plan
 from harness.stack import STORE, Stack, down
 
@@ -61,7 +62,7 @@ def test_accept_only_forgets_the_keysets_that_it_has_shown(aws):
     assert accepted_record(aws) == before and stack.run(minutes=30) == [RESOLVED]
     delete(aws, cluster, "etcd-manager-ca-main/keyset.yaml")
     assert stack.run(minutes=30) == [CRITICAL]
-    assert "changed again" in str(pytest.raises(Exception, aws.invoke, "restore", shown["next_event"]).value)
+    assert "changed again" in str(pytest.raises(FunctionError, aws.invoke, "restore", shown["next_event"]).value)
 
 
 @pytest.mark.slow

@@ -233,6 +233,7 @@ def test_the_alarms_ring_for_each_new_critical_finding_and_if_the_audits_stop(aw
     # The second audit sends that there is no DLM policy. That of a pipeline must feed no alarm.
     for event in [{"alert": "changes"}, {"alert": "changes"}, {}]:
         aws.invoke("audit", event)
+        aws.advance(minutes=15)
     critical, no_audit, audits = Deployed()["FindingsCritical"], Deployed()["NoAudit"], runs_for_changes()
 
     quiet, new = written(aws, *watched(critical))
@@ -317,3 +318,33 @@ def test_the_address_hears_if_no_backup_arrives_in_the_replica(aws, replica):
     hours = re.search(r"no backup .*?for (\d+) hours", (ROOT / "docs/guides/disaster-recovery.md").read_text())[1]
     assert rings(alarm, {}) == rings(alarm, dict.fromkeys(range(DAY), 0)) == [int(hours) * HOUR]
     assert alarm["AlarmActions"] == alarm["OKActions"] == [topic] and addresses(replica, topic) == [EMAIL]
+
+
+def accepts(name, value):
+    parameter = template.parameter(name)
+    return re.fullmatch(parameter["AllowedPattern"], value) and len(value) <= parameter.get("MaxLength", 4096)
+
+
+@pytest.mark.parametrize("stores", [1, 30])
+def test_each_policy_fits_into_iam_with_the_longest_parameters(stores):
+    keys, store = ["k" * 90] * 30, "s3://abc/".ljust(1025 // stores - 1, "p")
+    longest = {"KmsKeyArns": ", ".join(keys), "StateStore": ",".join([store] * stores)}
+    assert all(accepts(name, value) and not accepts(name, f"{value},{store}") for name, value in longest.items())
+    assert not accepts("KmsKeyArns", "k" * 91)
+    longest |= {
+        "Replica": ",".join([store] * stores),
+        "RoleName": "r" * 64,
+        "PermissionsBoundary": "arn:aws-us-gov:iam::123456789012:policy/".ljust(680, "b"),
+        "AlertTopicArn": THEIR_TOPIC.ljust(310, "t"),
+    }
+    stack = Deployed(**longest)
+    assert stack["ReadKeys"]["PolicyDocument"]["Statement"][0]["Resource"] == keys
+
+    def size(document):
+        text = json.dumps(document, separators=(",", ":"))
+        # The longest partition and Region.
+        return len(text.replace("arn:aws:", "arn:aws-us-gov:").replace("eu-west-2", "ap-southeast-1"))
+
+    assert max(size(one["PolicyDocument"]) for one in stack.of_type("AWS::IAM::ManagedPolicy").values()) <= 6144
+    for function in functions(stack).values():
+        assert sum(size(policy) for policy in function["Policies"] if isinstance(policy, dict)) <= 10240

@@ -37,6 +37,10 @@ def properties(resource: str) -> dict[str, Any]:
     return _template()["Resources"][resource]["Properties"]
 
 
+def parameter(name: str) -> dict[str, Any]:
+    return _template()["Parameters"][name]
+
+
 def function_properties(function: str) -> dict[str, Any]:
     return _merged(_template()["Globals"]["Function"], properties(f"{function.title()}Function"))
 
@@ -50,11 +54,11 @@ def policies(
     function: str, settings: dict[str, str], keys: str = "*", region: str = EmulatedAws.region
 ) -> list[dict[str, Any]]:
     """The policies of a function in a stack that gives it these settings, and may use these KMS keys."""
-    values = _values(settings, region) | {"KmsKeyArns": [keys]}
-    return [
-        _resolve(properties(policy["!Ref"])["PolicyDocument"] if "!Ref" in policy else policy, values)
-        for policy in properties(f"{function.title()}Function")["Policies"]
-    ]
+    values = _values(settings, region) | {"KmsKeyArns": keys}
+    for id, resource in _template()["Resources"].items():
+        if resource["Type"] == "AWS::IAM::ManagedPolicy":
+            values[id] = _resolve(resource["Properties"]["PolicyDocument"], values)
+    return _resolve(properties(f"{function.title()}Function")["Policies"], values)
 
 
 @cache

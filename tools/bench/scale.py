@@ -78,7 +78,7 @@ def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
                     account.table.record(key)["entries"][0] for key in account.table.items if key.endswith("/daily")
                 ]
                 gap = max(gap, aws.now - min(_time(run["reviewed_at"]) for run in runs))
-                reads = [_time(run["next_read_at"]) for run in runs if run["next_read_at"]]
+                reads = [_time(at) for run in runs if (at := _next_read(run))]
                 delay = max(delay, aws.now - min(reads, default=aws.now))
                 most = max(most, sum(function.is_working() for function in aws.functions.values()))
                 if aws.now.minute % 15 == 0:
@@ -90,6 +90,11 @@ def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
     print(f"  the daily checks have locked their snapshots from {locked_at[0]:%H:%M} to {locked_at[-1]:%H:%M}")
     report_target("minutes that a cluster has waited for the schedule", gap / timedelta(minutes=1), 30)
     report_target("minutes that an hourly read was late", delay / timedelta(minutes=1), 30)
+
+
+def _next_read(run: dict[str, Any]) -> str | None:
+    at: str | None = run["jobs"]["read"]["wanted_at"] if "jobs" in run else run["next_read_at"]
+    return at
 
 
 def _time(text: str) -> datetime:

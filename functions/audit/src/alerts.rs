@@ -18,6 +18,7 @@ use serde_json::Value;
 use crate::facts::Facts;
 use crate::memory::history::AUDITED_EVERY;
 use crate::model::Subject;
+use crate::model::cause::Cause;
 use crate::model::cause::FindingKey;
 use crate::model::finding::{Finding, Severity};
 use crate::output::response::Audit;
@@ -124,13 +125,14 @@ impl Sender<'_> {
         let (memory, now) = (&self.context.account.memory, self.context.now);
         let history = &memory.of(&finding.cluster).history;
         let have_audits_stopped = memory.of(&None).last_audit_at.is_none_or(|at| now > at + AUDITED_EVERY * 2);
+        let is_confirmed = || have_audits_stopped || finding.keys().iter().any(|key| history.is_confirmed(key, now));
         !is_from_aws(&self.invocation.event)
             || match finding.severity {
+                // The schedule repeats a check that has crashed before the next audit.
+                Severity::Warning if finding.cause == Some(Cause::Crash) => is_confirmed(),
                 // Nobody can change the past, so a warning about it is only sent when it is news.
                 Severity::Warning => finding.events.is_empty() || !memory.has_ledger(&finding.cluster),
-                Severity::Critical => {
-                    have_audits_stopped || finding.keys().iter().any(|key| history.is_confirmed(key, now))
-                }
+                Severity::Critical => is_confirmed(),
             }
     }
 

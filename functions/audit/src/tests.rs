@@ -29,7 +29,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::lock::{Lock, LockMode};
 use etcd_backup_core::restore::{
-    Action, Check, DailyRun, Event as RestoreEvent, Obstacle, Plan, Problem, Restore, Stage, Warning,
+    Action, Check, DailyRun, Event as RestoreEvent, Job, Obstacle, Plan, Problem, Restore, Stage, Warning,
 };
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec, StateStore};

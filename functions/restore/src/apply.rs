@@ -150,20 +150,32 @@ fn outdated(plan: &Plan, why: Outdated) -> Problem {
     Problem::PlanOutdated(plan.event.clone().into(), plan.id.clone(), why)
 }
 
-/// Begins a drill, and works on it. If another drill has begun meanwhile, this follows that one instead.
-pub async fn drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>) -> Result<Record<Restore>, Problem> {
+/// Begins a drill. If another one has begun meanwhile, this returns that one instead.
+pub async fn begin_drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>) -> Result<Drill, Problem> {
     loop {
         let mut drills = context.records.drills(plan.cluster()).await?;
-        if let Some(unfinished) = drills.unfinished() {
-            let backup = if *unfinished.id() == plan.id { backup } else { None };
-            return follow(context, &drills.key, unfinished.id(), backup).await;
+        if let Some(id) = drills.unfinished().map(Restore::id).cloned() {
+            return Ok(Drill { key: drills.key, backup: backup.filter(|_| id == plan.id), id });
         }
         let mut drill = Restore::new(plan.clone(), Timestamp::now());
         drill.is_drill = true;
-        // The schedule reads all records each minute, so only the drill that the audit reports stays.
+        // Each scan reads all records, so only the drill that the audit reports stays.
         drills.entries = Vec::from_iter(drills.entries.into_iter().rfind(Restore::is_conclusive));
         drills.add(drill);
         context.records.save(&mut drills).await?;
+    }
+}
+
+/// A drill that has begun.
+pub struct Drill {
+    key: String,
+    id: RestoreId,
+    backup: Option<OpenBackup>,
+}
+
+impl Drill {
+    pub async fn follow(self, context: Context<'_>) -> Result<Record<Restore>, Problem> {
+        follow(context, &self.key, &self.id, self.backup).await
     }
 }
 

@@ -118,6 +118,9 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         let action: &str = event.action.into();
         tracing::info!(action, reported_caller = context.caller_arn, "change requested");
     }
+    if is_destructive(&invocation.event) || event.action == Action::Drill {
+        schedule::watch(context, &event.cluster).await;
+    }
     let mut response = respond(context, &event).await.map_err(|problem| problem.error(&event, context.shell));
     // Say if the stack doesn't know the person's state store. A plan says that in its field `unchecked`.
     if let Ok(Response::List(list)) = &mut response {
@@ -298,7 +301,7 @@ async fn drill(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
         Some(unfinished) => apply::follow(context, &drills.key, unfinished.id(), None).await?,
         None => {
             let (plan, backup) = plan::make(context, event).await?;
-            apply::drill(context, plan, backup).await?
+            apply::begin_drill(context, plan, backup).await?.follow(context).await?
         }
     };
     let id = drills.latest().ok_or(Problem::NeverRestored)?.id();

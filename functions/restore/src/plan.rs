@@ -190,6 +190,12 @@ async fn attempt(
     {
         return Err(error.clone().into());
     }
+    if let Err(problem) = &read
+        && problem.outage().is_some()
+        && matches!(purpose, Purpose::Check | Purpose::Watch { .. })
+    {
+        doubt_without_snapshots(&mut catalog).await?;
+    }
     let (source, mut warnings, backup) = read?;
     if let (Some(last), Some(opened)) = (restores.done().next_back(), &backup)
         && event.wants_newest()
@@ -304,6 +310,16 @@ async fn watched_source(
     let (backup, metadata, warnings) = picked?;
     let source = unopened_source(context.aws, catalog, backup, metadata).await?;
     Ok((source, warnings.into_iter().map(Warning::Backup).collect(), None))
+}
+
+/// Fails if kops's backups show a loss. While EBS is down, they can't show that a restore would work.
+async fn doubt_without_snapshots(catalog: &mut Catalog<'_>) -> Result<(), BackupError> {
+    let backups = &catalog.backups;
+    catalog.backups = backups.filter(|backup| backup.source == Source::StateStore || !backups.is_unread(backup));
+    match pick(catalog).await {
+        Err(loss @ BackupError::Doubtful(_)) => Err(loss),
+        _ => Ok(()),
+    }
 }
 
 /// Records what a check has learned about the accepted cluster.

@@ -2,126 +2,174 @@
 //!
 //! One invocation never does both, because a check that crashes the process must not stop a restore.
 //!
-//! A daily run checks a cluster, locks a snapshot, deletes expired root snapshots, and sometimes goes on as a drill.
-//! Between two runs, a review makes the hourly read, and repeats the check if it may no longer be true. Invocations
-//! overlap if there is much to do, and the record of the daily run gives each visit to one of them.
+//! The [`agenda`] says which clusters to look at, [`due`] decides what each needs, and a [`visit`] runs its [`jobs`].
+//! Invocations overlap if there is much to do, and the record of the daily run gives each visit to one of them.
 
-mod deleted;
+mod agenda;
 mod due;
 mod found;
+mod jobs;
 mod visit;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::log;
 use etcd_backup_core::error::Error;
+use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Problem, Record, Restore};
-use etcd_backup_records::{Outbox, Remembered};
+use etcd_backup_records::{AGENDA, Outbox, Remembered};
+use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tracing::Instrument;
 
-use self::due::{are_expired, is_busy, is_drill_due, is_review_due, is_run_due};
+use self::agenda::{Agenda, Entry, Turn};
+use self::found::Found;
 pub use self::found::find_clusters;
-use self::visit::{Drill, Visit, daily_run, log_failure, review_check};
+use self::visit::Visit;
+use crate::apply;
 use crate::context::Context;
 use crate::locks::KnownLocks;
-use crate::{apply, others};
 
 /// With less time than this, an invocation leaves a visit to the next one.
 const RUN_SECONDS_MIN: u64 = 10 * 60;
 /// Lambda has 1,024 file descriptors. The invocation of the next minute takes the restores that wait here.
 const RESTORES_AT_ONCE: usize = 16;
+/// A cluster is watched for this time after the end of the invocation that has asked for it.
+const WATCHED_FOR: SignedDuration = SignedDuration::from_mins(5);
+
+type Known = BTreeMap<ClusterName, Remembered>;
 
 /// Handles an invocation by the schedule.
 pub async fn run(context: Context<'_>) -> Result<(), Error> {
-    let all = context.records.all().await?;
-    for (cluster, _) in all.iter().filter(|(_, remembered)| !remembered.unsent.is_empty()) {
+    let (records, now) = (context.records, Timestamp::now());
+    // The scan finds all work without these two, so their failure stops nothing.
+    let (agenda, watched) = tokio::join!(records.read::<Agenda>(AGENDA), records.watched());
+    let agenda = agenda.unwrap_or_else(|_| Record { key: AGENDA.to_owned(), ..Record::default() });
+    let needs_scan = watched.is_err() || agenda.latest().is_none_or(|it| it.needs_scan(context.settings, now));
+    let mut watched = watched.unwrap_or_default();
+    let ended = BTreeMap::from_iter(watched.extract_if(.., |_, until| *until < now));
+    let known = if needs_scan { records.all().await? } else { load(context, watched.keys()).await };
+    log_failure(records.unwatch(ended.keys()).await.map_err(Problem::from));
+    for (cluster, _) in known.iter().filter(|(_, remembered)| due::needs_watching(remembered)) {
+        if watched.get(cluster).is_none_or(|until| *until < now + WATCHED_FOR) {
+            watch(context, cluster).await;
+        }
+    }
+    for (cluster, _) in known.iter().filter(|(_, remembered)| !remembered.unsent.is_empty()) {
         if let Err(error) = Outbox::of_restores(context.aws, context.settings, cluster).flush().await {
             tracing::warn!("{error}");
             break;
         }
     }
-    let now = Timestamp::now();
-    let restores = Vec::from_iter(all.values().map(|records| &records.restores).filter(|it| it.needs_work(now)));
-    if !restores.is_empty() {
+    let restores = Vec::from_iter(known.values().map(|it| &it.restores).filter(|it| it.needs_work(Timestamp::now())));
+    if restores.is_empty() {
+        visit_all(context, agenda, known, &find_clusters(context).await?, needs_scan.then_some(now)).await;
+    } else {
         stream::iter(restores).for_each_concurrent(RESTORES_AT_ONCE, |record| resume(context, record)).await;
-        return Ok(());
-    }
-    let drill = all.values().map(|records| &records.drills).find(|drills| drills.needs_work(now));
-    if let Some(record) = drill {
-        resume(context, record).await;
-    }
-    let (existing, nothing) = (find_clusters(context).await?, Remembered::default());
-    let visits = existing.iter().map(|(cluster, found)| Visit {
-        context,
-        cluster,
-        remembered: all.get(cluster).unwrap_or(&nothing),
-        found,
-    });
-    visit_all(visits.collect(), drill.is_some(), now).await;
-    let locks = &mut KnownLocks::default();
-    let gone = all.iter().filter(|(cluster, _)| !existing.contains_key(cluster));
-    for (cluster, remembered) in gone.take_while(|_| has_time(context)) {
-        if are_expired(remembered, now) {
-            context.records.delete(cluster).await?;
-            tracing::info!(%cluster, "records of a deleted cluster expired");
-        } else {
-            let lock = deleted::lock_if_due(context, cluster, remembered, locks);
-            lock.map(log_failure).instrument(log::about(Some(cluster), None)).await;
-        }
     }
     Ok(())
+}
+
+/// Lets the schedule read a cluster's records each minute, until this invocation has surely ended.
+pub async fn watch(context: Context<'_>, cluster: &ClusterName) {
+    if let Err(error) =
+        context.records.watch(cluster, context.deadline.saturating_add(WATCHED_FOR).unwrap_or(Timestamp::MAX)).await
+    {
+        tracing::warn!(%cluster, %error, "the schedule only looks at the cluster with its next scan");
+    }
+}
+
+/// Leaves out the clusters whose records can't be read. They stay due.
+async fn load(context: Context<'_>, clusters: impl Iterator<Item = &ClusterName>) -> Known {
+    let read = async |cluster: &ClusterName| {
+        let remembered = context.records.of_cluster(cluster).await;
+        Some((cluster.clone(), remembered.inspect_err(|error| tracing::warn!(%cluster, "{error}")).ok()?))
+    };
+    let mut known = Known::new();
+    for some in Vec::from_iter(clusters).chunks(RESTORES_AT_ONCE) {
+        known.extend(join_all(some.iter().copied().map(read)).await.into_iter().flatten());
+    }
+    known
 }
 
 /// Makes the visits that are due, and then the drills. They take turns, because each backup needs room on the disk.
 ///
-/// The cluster that has waited longest comes first. An invocation that has done nothing yet always makes one visit.
-async fn visit_all(all: Vec<Visit<'_>>, mut has_worked: bool, now: Timestamp) {
-    let (mut due, mut drills) = (Vec::new(), Vec::new());
-    for (position, visit @ Visit { context, cluster, remembered, found }) in all.into_iter().enumerate() {
-        others::announce(context, cluster, &found.volumes).map(log_failure).await;
-        let with_drill = !found.is_off && is_drill_due(remembered, context.settings, now);
-        let is_run = is_run_due(position, remembered, &found.volumes, with_drill, context.settings, now);
-        if is_run || is_review_due(context, cluster, remembered, found, now).await {
-            due.push((visit, is_run, with_drill));
-        }
-        let awaits_drill = remembered.daily_run.latest().is_some_and(|run| run.awaits_drill);
-        drills.extend((with_drill && (is_run || awaits_drill && !is_busy(remembered, now))).then_some(visit));
-    }
-    due.sort_by_key(|(visit, ..)| visit.remembered.daily_run.latest().map(|run| run.reviewed_at));
-
-    let (locks, count) = (&mut KnownLocks::default(), due.len());
-    for (number, (visit, is_run, with_drill)) in (1..).zip(due) {
-        if has_worked && !has_time(visit.context) {
+/// An invocation that has done nothing yet always makes one visit.
+async fn visit_all(
+    context: Context<'_>,
+    mut agenda: Record<Agenda>,
+    mut known: Known,
+    existing: &BTreeMap<ClusterName, Found>,
+    scanned_at: Option<Timestamp>,
+) {
+    let entry = |(cluster, remembered): (&ClusterName, &Remembered)| {
+        (cluster.clone(), Entry::new(cluster, remembered, existing.get(cluster), context.settings, Timestamp::now()))
+    };
+    let mut entries = BTreeMap::from_iter(known.iter().map(entry));
+    let (locks, mut taken) = (&mut KnownLocks::default(), BTreeSet::new());
+    loop {
+        let is_first = taken.is_empty();
+        let turns = change(context, &mut agenda, |agenda| {
+            if let Some(at) = scanned_at.filter(|_| is_first) {
+                agenda.begin_anew(context.settings, at);
+            }
+            agenda.note(&entries);
+            if is_first {
+                agenda.compare(existing, Timestamp::now());
+            }
+            if is_first || has_time(context) { agenda.take(&taken, Timestamp::now()) } else { Vec::new() }
+        });
+        let turns = turns.await;
+        if turns.is_empty() {
             return;
         }
-        let drill = match with_drill {
-            false => Drill::NotDue,
-            true if number == count => Drill::Now,
-            true => Drill::Later,
-        };
-        let version = &visit.remembered.daily_run.version;
-        let work = async {
-            if is_run { daily_run(visit, version, drill, locks).await } else { review_check(visit, locks).await }
-        };
-        Box::pin(work).map(log_failure).instrument(log::about(Some(visit.cluster), None)).await;
-        has_worked = true;
-    }
-    for visit in drills {
-        if has_worked && !has_time(visit.context) {
-            return;
+        // A scan has also shown which clusters have no records.
+        let is_known = |cluster| is_first && (scanned_at.is_some() || known.contains_key(cluster));
+        let unknown = Vec::from_iter(turns.iter().map(|(cluster, _)| cluster).filter(|cluster| !is_known(*cluster)));
+        let mut loaded = load(context, unknown.iter().copied()).await;
+        entries.clear();
+        for (cluster, turn) in &turns {
+            let may_begin = taken.is_empty() || has_time(context);
+            taken.insert((cluster.clone(), *turn));
+            let remembered = match loaded.remove(cluster) {
+                None if !unknown.contains(&cluster) => Some(known.remove(cluster).unwrap_or_default()),
+                loaded => loaded,
+            };
+            let Some(remembered) = remembered.filter(|_| may_begin) else { continue };
+            let mut visit = Visit { context, cluster, found: existing.get(cluster), remembered, locks };
+            let work = async { if *turn == Turn::Drill { visit.drill().await } else { visit.make().await } };
+            match Box::pin(work).instrument(log::about(Some(cluster), None)).await {
+                Ok(()) => entries.extend([entry((cluster, &visit.remembered))]),
+                Err(problem) => log_failure(Err(problem)),
+            }
         }
-        Box::pin(awaited_drill(visit, locks)).map(log_failure).instrument(log::about(Some(visit.cluster), None)).await;
-        has_worked = true;
+        known.clear();
     }
 }
 
-/// Repeats the daily run with its drill, unless that has begun meanwhile.
-async fn awaited_drill(visit: Visit<'_>, locks: &mut KnownLocks) -> Result<(), Problem> {
-    let record = visit.context.records.daily_run(visit.cluster).await?;
-    if record.latest().is_some_and(|run| run.awaits_drill) && !record.is_leased(Timestamp::now()) {
-        daily_run(visit, &record.version, Drill::Now, locks).await?;
+/// Changes the agenda, and begins again if somebody else has written it. If it can't be saved, the change only holds here.
+async fn change<T>(context: Context<'_>, record: &mut Record<Agenda>, change: impl Fn(&mut Agenda) -> T) -> T {
+    loop {
+        let mut agenda = record.latest().cloned().unwrap_or_default();
+        let result = change(&mut agenda);
+        if record.latest() == Some(&agenda) {
+            return result;
+        }
+        record.entries = vec![agenda];
+        let stored = match context.records.save(record).await {
+            Ok(true) => return result,
+            Ok(false) => context.records.read(AGENDA).await,
+            Err(error) => Err(error),
+        };
+        match stored {
+            Ok(stored) => *record = stored,
+            Err(error) => {
+                tracing::warn!("{error}");
+                return result;
+            }
+        }
     }
-    Ok(())
 }
 
 fn has_time(context: Context<'_>) -> bool {
@@ -131,4 +179,10 @@ fn has_time(context: Context<'_>) -> bool {
 async fn resume(context: Context<'_>, record: &Record<Restore>) {
     let span = log::about(Some(&record.cluster()), record.latest().map(Restore::id));
     apply::work(context, record.clone(), None).map(log_failure).instrument(span).await;
+}
+
+fn log_failure(result: Result<(), Problem>) {
+    if let Err(problem) = result {
+        tracing::warn!("{problem:?}");
+    }
 }

@@ -51,6 +51,9 @@ pub const UNTIL_TAGS_COUNT: ConstantBuilder =
     ConstantBuilder::new().with_delay(Duration::from_secs(5)).with_max_times(12);
 /// A call fails if none at all has been answered for this time. With 5 Mbit/s, 32 blocks take half of it.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A read gives up after so many silences, so that its caller has time left for kops's backups.
+const SILENT_READS_MAX: usize = 2;
+const NO_ANSWER: &str = "no answer in time";
 /// EC2 gives up a snapshot that gets no block for this time. It is the lowest value that EC2 accepts.
 const WRITE_TIMEOUT_MINUTES: i32 = 10;
 /// A longer list would take more than 50 MiB of memory. The volumes of etcd have 20 GiB, which is a tenth of this.
@@ -273,7 +276,12 @@ async fn retry<T, Call: Future<Output = Result<T, AwsError>>>(
     let attempt = || unless_silent(operation, call());
     // EBS may refuse a block and accept it a moment later. If it keeps refusing, another snapshot won't help.
     let may_pass = |error: &AwsError| operation == PUT && error.is("ValidationException") && !error.is_about_key();
-    attempt.retry(BACKOFF).when(|error| error.is_transient || may_pass(error)).await
+    let mut silences = 0;
+    let may_repeat = |error: &AwsError| {
+        silences += usize::from([LIST, GET].contains(&operation) && error.message == NO_ANSWER);
+        silences < SILENT_READS_MAX && (error.is_transient || may_pass(error))
+    };
+    attempt.retry(BACKOFF).when(may_repeat).await
 }
 
 /// Makes a call when it is its turn. Limits the time without any answer, and not the time of this transfer.
@@ -291,7 +299,7 @@ async fn unless_silent<T>(
                 return answer;
             }
             Err(_) if ANSWERS.load(Relaxed) == answers => {
-                return Err(AwsError::transient(operation, "no answer in time"));
+                return Err(AwsError::transient(operation, NO_ANSWER));
             }
             Err(_) => {}
         }

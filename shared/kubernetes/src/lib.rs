@@ -25,3 +25,6 @@ pub mod object;
 pub mod selection;
 pub mod stamps;
 pub mod undelete;
+
+// Cargo.toml says why this is a dependency.
+use regex_syntax as _;

@@ -9,11 +9,13 @@
 //! the accepted cluster.
 //! Each record names its format, and one in another format is never read, even if its fields would fit.
 
+mod daily_run;
 mod error;
 mod file;
 mod outbox;
 #[cfg(test)]
 mod tests;
+mod watched;
 
 use std::collections::BTreeMap;
 
@@ -25,6 +27,7 @@ use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
 use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::restore::{Check, DailyRun, Keysets, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
+use futures::future::try_join_all;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -54,6 +57,8 @@ const BACKUPS: &str = "/backups";
 const OUTBOX: &str = "/outbox";
 /// The key of converge's record, and the beginning of that of its outbox. template.yaml lets it use no other keys.
 pub const CONVERGE: &str = "/converge";
+/// When the schedule must look at each cluster.
+pub const AGENDA: &str = "/agenda";
 /// The audit's record of its last weekly report, and that of its last message that SNS hasn't taken.
 pub const REPORT: &str = "/report/alerts";
 pub const CHANNEL: &str = "/channel/alerts";
@@ -156,11 +161,6 @@ impl<'a> Records<'a> {
     /// The latest check of a cluster.
     pub async fn check(self, cluster: &ClusterName) -> Result<Option<Check>, RecordsError> {
         Ok(self.read(&format!("{cluster}{CHECK}")).await?.entries.pop())
-    }
-
-    /// The latest daily run of a cluster.
-    pub async fn daily_run(self, cluster: &ClusterName) -> Result<Record<DailyRun>, RecordsError> {
-        self.read(&format!("{cluster}{DAILY_RUN}")).await
     }
 
     /// The keysets of a cluster, before [`Keysets::still_expected`].
@@ -333,11 +333,27 @@ impl<'a> Records<'a> {
             }
             Some(RecordsPlace::File(path)) => file::read(path)?.iter().for_each(|(key, item)| visit(key, item)),
         }
-        for remembered in all.values_mut() {
-            remembered.accepted = self.with_restores(remembered.accepted.take(), &remembered.restores);
-            remembered.start_afresh();
-        }
+        all.values_mut().for_each(|remembered| self.complete(remembered));
         Ok(all)
+    }
+
+    /// What [`Self::all`] has of one cluster, without the verifications, which are most of it.
+    pub async fn of_cluster(self, cluster: &ClusterName) -> Result<Remembered, RecordsError> {
+        let items = ["", CHECK, DAILY_RUN, DRILLS, ACCEPTED, KEYSETS, OUTBOX].map(async |topic| {
+            let key = format!("{cluster}{topic}");
+            Ok::<_, RecordsError>(self.get(&key).await?.map(|item| (topic, key, item)))
+        });
+        let mut remembered = Remembered::default();
+        for (topic, key, item) in try_join_all(items).await?.into_iter().flatten() {
+            self.add(&mut remembered, topic, &key, &item);
+        }
+        self.complete(&mut remembered);
+        Ok(remembered)
+    }
+
+    fn complete(self, remembered: &mut Remembered) {
+        remembered.accepted = self.with_restores(remembered.accepted.take(), &remembered.restores);
+        remembered.start_afresh();
     }
 
     fn add(self, remembered: &mut Remembered, topic: &str, key: &str, item: &Item) {
@@ -350,7 +366,7 @@ impl<'a> Records<'a> {
                 remembered.are_restores_unreadable = remembered.restores.entries.is_empty();
             }
             CHECK => remembered.check = readable(key, item).entries.pop(),
-            DAILY_RUN => remembered.daily_run = readable(key, item),
+            DAILY_RUN => remembered.daily_run = daily_run::read(key, item),
             DRILLS => remembered.drills = latest_drills(readable(key, item)),
             ACCEPTED => remembered.accepted = Some(accepted(key, item)),
             KEYSETS => remembered.stored_keysets = readable(key, item).entries.pop().unwrap_or_default(),
@@ -429,6 +445,10 @@ enum Unreadable {
 /// The key of the audit's record of a cluster, or of the account.
 pub fn alerts_key(cluster: Option<&ClusterName>) -> String {
     format!("{}{ALERTS}", cluster.map_or("", ClusterName::as_str))
+}
+
+pub fn daily_run_key(cluster: &ClusterName) -> String {
+    format!("{cluster}{DAILY_RUN}")
 }
 
 fn with_format(key: &str, mut stored: Value) -> String {

@@ -3,6 +3,7 @@
 mod names;
 
 use etcd_backup_core::backup::{NoBackup, Reason};
+use etcd_backup_core::restore::Job;
 
 use super::*;
 
@@ -35,8 +36,24 @@ fn stored_records_can_still_be_read() {
     assert_readable::<Plan>(include_str!("../tests/fixtures/plan.json"));
     assert_readable::<Check>(include_str!("../tests/fixtures/check.json"));
     assert_readable::<Accepted>(include_str!("../tests/fixtures/accepted.json"));
-    assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily.json"));
+    assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily-jobs.json"));
     assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets.json"));
+}
+
+#[test]
+fn a_daily_run_without_jobs_keeps_its_work() {
+    let read = |record| daily_run::read("k8s/daily", &item(record)).entries.remove(0);
+    let first = include_str!("../tests/fixtures/daily.json");
+    let mut stored = serde_json::from_str::<Value>(first).unwrap()["entries"][0].take();
+    assert_eq!(stored.as_object_mut().unwrap().remove("has_no_backup"), Some(json!(false)));
+    assert!(is_kept(&stored, &json!(read(first))));
+    assert_eq!(Job::ALL.map(|job| read(first).jobs.due_at(job)), [None; 5]);
+
+    let run = read(include_str!("../tests/fixtures/daily-flags.json"));
+    let due = Job::ALL.map(|job| run.jobs.due_at(job).map(|at| at.strftime("%R").to_string()).unwrap_or_default());
+    assert_eq!(due, ["07:00", "07:30", "07:00", "07:59", "07:00"]);
+    let undone = [Job::Lock, Job::CleanUp].map(|job| run.jobs[job].why_undone());
+    assert_eq!((undone, run.deleted_snapshots[0].1), ([Some("denied"), Some("held")], 3));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use etcd_backup_aws::sns::Alert;
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::format::{count, short_list, utc};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{Stage, WEEK};
+use etcd_backup_core::restore::{Job, Stage, WEEK};
 use itertools::{Itertools, chain};
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
@@ -73,7 +73,8 @@ fn of_cluster(context: &Context, cluster: &AuditedCluster, summary: &ClusterSumm
     });
     let restores = described.chain(other.map(|at| format!("one without the stack at {}", utc(at)))).collect_vec();
     let run = cluster.records.and_then(|records| records.daily_run.latest());
-    let failure = run.and_then(|run| run.clean_up_failure.as_ref()).map(|why| format!("Not deleted, because {why}"));
+    let failure =
+        run.and_then(|run| run.jobs[Job::CleanUp].why_undone()).map(|why| format!("Not deleted, because {why}"));
     let deleted = run.into_iter();
     let deleted =
         deleted.flat_map(|run| &run.deleted_snapshots).filter(|(at, _)| is_of_week(*at)).map(|(_, n)| n).sum();

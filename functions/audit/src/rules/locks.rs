@@ -5,14 +5,18 @@ use etcd_backup_core::backup::{Backup, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
+use etcd_backup_core::restore::Job;
 use etcd_backup_core::shell::ShellCommand;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use super::rule::Rule;
 use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
 use crate::model::finding::{Finding, Kind};
 use crate::model::source::Source::Records;
 use crate::track::Context;
+
+/// A temporary failure is only a finding after this time.
+const LOCK_AWAITED: SignedDuration = SignedDuration::from_hours(2);
 
 pub fn rules() -> Vec<Rule> {
     vec![Rule::of_cluster(Kind::LockFailed, &[Records], lock_failed)]
@@ -21,9 +25,12 @@ pub fn rules() -> Vec<Rule> {
 fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     context.settings.snapshot_lock?;
     let run = cluster.records?.daily_run.latest().filter(|run| context.now <= run.began_at + CHECK_VALID_FOR)?;
-    let why = run.lock_failure.as_ref()?;
+    let lock = &run.jobs[Job::Lock];
+    let is_lasting = lock.failure.as_ref().is_some_and(|failure| !failure.is_temporary)
+        || lock.failing_since.is_some_and(|since| context.now > since + LOCK_AWAITED);
+    let why = lock.why_undone().filter(|_| is_lasting)?;
     let message = format!("The check of {} could not lock a snapshot of {}:\n{why}", utc(run.began_at), cluster.name);
-    Some(Finding::warning(Kind::LockFailed, message, "When that is solved, the next daily check locks one."))
+    Some(Finding::warning(Kind::LockFailed, message, "When that is solved, one is locked within an hour."))
 }
 
 /// A further line about the newest snapshot that has a long lock.
@@ -38,7 +45,7 @@ pub fn after_deletion(context: &Context, cluster: &AuditedCluster) -> Option<Adv
     if let Some(line) = long_lock(cluster) {
         return Some(line.trim_start().into());
     }
-    let why = cluster.records?.daily_run.latest()?.lock_failure.as_ref()?;
+    let why = cluster.records?.daily_run.latest()?.jobs[Job::Lock].why_undone()?.lines().next()?;
     let last = cluster.backups.iter().find(|one| one.id.snapshot().is_some())?;
     let command = lock_command(context, last, LockMode::Governance.for_long_lock(cluster.lock(last))?);
     Some(advice!("No snapshot has the long lock: {why}\nTo lock the last one yourself:").command(command))

@@ -7,7 +7,7 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, Plan, Problem};
+use etcd_backup_core::restore::{Check, Job, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
 use jiff::Timestamp;
 
@@ -252,12 +252,13 @@ fn inconclusive(context: &Context, cluster: &AuditedCluster, check: &Check) -> F
     Finding::warning(Kind::NotRestorable, message, check_now(context, cluster))
 }
 
-/// The lease of the daily run has run out, and no check was recorded since it began.
+/// An attempt of the check is over, and no check was recorded since it began.
 fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let record = &cluster.records?.daily_run;
-    let began_at = record.latest()?.began_at;
+    let attempts = &record.latest()?.jobs[Job::Check];
+    let began_at = attempts.failing_since?;
     let checked_at = cluster.check().map_or(Timestamp::MIN, |check| check.began_at);
-    if record.leased_until? > context.now || checked_at >= began_at {
+    if record.is_leased(context.now) && attempts.attempted_at == Some(began_at) || checked_at >= began_at {
         return None;
     }
     let message = format!(

@@ -26,7 +26,8 @@ fn clusters_that_could_not_be_restored() {
     }), @"");
     // The daily run has begun after the check. It has crashed if its lease has run out.
     let lease = |account: &mut Account, until: &str| {
-        let run = DailyRun { began_at: time("22T07:10"), ..DailyRun::default() };
+        let mut run = DailyRun { began_at: time("22T07:10"), ..DailyRun::default() };
+        run.jobs[Job::Check].begin(run.began_at);
         records(account).daily_run.add(run);
         records(account).daily_run.leased_until = Some(time(until));
     };

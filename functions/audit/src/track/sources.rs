@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
-use etcd_backup_core::restore::DailyRun;
+use etcd_backup_core::restore::{DailyRun, Job};
 use etcd_backup_core::state_store::StateStoreWarning;
 use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
@@ -18,6 +18,8 @@ use crate::model::source::{Source, Watched};
 const LONG_AFTER: SignedDuration = SignedDuration::from_hours(2);
 /// The schedule of `restore` looks at each cluster at least twice in this time.
 const REVIEWED_WITHIN: SignedDuration = SignedDuration::from_mins(30);
+/// The hourly read is due up to an hour after its sources have failed. With this, that is told within three hours.
+const READ_FAILS_LONG_AFTER: SignedDuration = SignedDuration::from_mins(75);
 /// The time between two daily checks, with room for a later start time.
 const CHECK_DUE_WITHIN: SignedDuration = SignedDuration::from_hours(26);
 
@@ -106,7 +108,7 @@ fn advance(watched: Watched, stored: &[KnownSource], lacks: &mut [Lack], now: Ti
     let before = stored.iter().find(|known| known.source == watched).map(|known| known.lacking_since);
     // The record of a daily run shows that the checks have worked, also if no audit has seen that.
     let since = before.or((watched == Watched::Checks).then_some(None))?.unwrap_or(now);
-    lack.long = (now >= since + LONG_AFTER).then(|| (watched.clone(), since));
+    lack.long = lack.long.take().or((now >= since + LONG_AFTER).then(|| (watched.clone(), since)));
     Some(KnownSource { source: watched, lacking_since: Some(since) })
 }
 
@@ -159,7 +161,8 @@ fn of_cluster(facts: &Facts, cluster: &AuditedCluster) -> (Vec<Lack>, Vec<Watche
     let mut needed = Vec::from_iter(stores.iter().map(|store| Watched::StateStore(store.url())));
     if let Some(run) = cluster.records.and_then(|records| records.daily_run.latest()) {
         needed.push(Watched::Checks);
-        lacks.extend(late_checks(facts, cluster, run).map(|why| Lack::new(Source::Checks, why)));
+        let long = last_read_if_long_ago(run, facts.now).map(|at| (Watched::Checks, at));
+        lacks.extend(late_checks(facts, cluster, run).map(|why| Lack { long, ..Lack::new(Source::Checks, why) }));
     }
     (lacks, needed)
 }
@@ -171,16 +174,28 @@ fn late_checks(facts: &Facts, cluster: &AuditedCluster, run: &DailyRun) -> Optio
     }
     let (now, check) = (facts.now, cluster.check());
     let checked_at = check.map_or(run.began_at, |check| check.began_at);
+    let late_job = |job, name| {
+        let due_at = run.jobs[job].owed_since().filter(|at| now > *at + REVIEWED_WITHIN)?;
+        let why = run.jobs[job].why_undone().map_or(".".to_owned(), |why| format!(": {why}"));
+        Some(format!("The {name} that was due at {} keeps failing{why}", utc(due_at)))
+    };
     let why = if now > run.reviewed_at + REVIEWED_WITHIN {
         format!("The schedule of the function restore has not run since {}.", utc(run.reviewed_at))
     } else if let Some(check) = check.filter(|check| check.is_restorable().is_none()) {
         format!("The last check has failed: {}", check.failure_text(facts.shell).unwrap_or_default())
-    } else if let Some(due_at) = run.next_read_at.filter(|at| now > *at + REVIEWED_WITHIN) {
-        format!("The read that was due at {} keeps failing.", utc(due_at))
+    } else if let Some(why) = late_job(Job::Check, "check").or_else(|| late_job(Job::Read, "read")) {
+        why
     } else if now > checked_at + CHECK_DUE_WITHIN {
         format!("No check has finished since {}.", utc(checked_at))
     } else {
         return None;
     };
     Some(why)
+}
+
+/// The last success of an hourly read that has been failing for long, in several attempts.
+fn last_read_if_long_ago(run: &DailyRun, now: Timestamp) -> Option<Timestamp> {
+    let read = &run.jobs[Job::Read];
+    let since = read.failing_since.filter(|since| read.attempted_at > Some(*since + READ_FAILS_LONG_AFTER / 2))?;
+    (now >= since + READ_FAILS_LONG_AFTER).then_some(read.succeeded_at.unwrap_or(since))
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_core::cluster::tags::ETCD;
-use etcd_backup_core::cluster::{Cluster, Volume};
+use etcd_backup_core::cluster::{self, Cluster, Volume};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::DailyRun;
 use etcd_backup_records::Remembered;
 use jiff::Timestamp;
@@ -21,6 +21,9 @@ pub struct Found {
     pub is_off: bool,
     /// Whether its autoscaling groups want no control-plane node.
     is_stopped: bool,
+    has_etcd_volumes: bool,
+    /// Its place among all clusters.
+    pub position: usize,
 }
 
 impl Found {
@@ -30,29 +33,38 @@ impl Found {
 
     /// Notes in a daily run what the audit can't see later.
     pub fn note(&self, run: &mut DailyRun, now: Timestamp) {
-        (run.reviewed_at, run.is_deletion_handled) = (now, false);
-        run.is_off = self.is_off || run.is_off && self.volumes.is_empty();
+        run.reviewed_at = now;
+        run.is_off = self.is_off || run.is_off && !self.has_etcd_volumes;
         if self.is_stopped {
             run.stopped_at = Some(now);
         }
+    }
+
+    /// A short text that changes with all that can make work due.
+    pub fn summary(&self) -> String {
+        let newest = self.volumes.iter().map(|volume| volume.created.as_second()).max().unwrap_or_default();
+        let attached = self.volumes.iter().filter(|volume| volume.attachment.is_some()).count();
+        format!("{newest} {attached}/{} {}{}", self.volumes.len(), u8::from(self.is_off), u8::from(self.is_stopped))
     }
 }
 
 /// The clusters that exist. A lost one only has autoscaling groups.
 pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
-    let etcd_tag = ec2::has_tag_key([format!("{ETCD}{MAIN}").as_str()]);
+    let etcd_tag = ec2::has_tag_key([format!("{ETCD}*").as_str()]);
     let (volumes, with_groups) =
         tokio::try_join!(ec2::volumes(context.aws, etcd_tag), control_plane::clusters(context.aws))?;
     let with_groups =
         with_groups.into_iter().map(|(name, nodes)| (name, Found { is_stopped: nodes == 0, ..Found::default() }));
     let mut clusters = BTreeMap::from_iter(with_groups);
-    for volume in volumes {
-        if let Some((cluster, _)) = volume.tags.owner() {
-            clusters.entry(cluster).or_default().volumes.push(volume);
+    let etcd = cluster::clusters(&volumes, []);
+    for (name, etcd) in &etcd {
+        for volume in etcd.volumes_of_main() {
+            clusters.entry(name.clone()).or_default().volumes.push(volume.clone());
         }
     }
-    for (name, found) in &mut clusters {
-        found.is_off = Cluster::find(name, &found.volumes, []).is_off();
+    for (position, (name, found)) in clusters.iter_mut().enumerate() {
+        (found.position, found.has_etcd_volumes) = (position, etcd.contains_key(name));
+        found.is_off = etcd.get(name).is_some_and(Cluster::is_off);
     }
     Ok(clusters)
 }

@@ -1,15 +1,16 @@
-//! What the schedule remembers of its daily work on a cluster.
+//! What the schedule remembers of its work on a cluster.
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::Jobs;
 use crate::backup::{Backup, BackupMetadata};
 use crate::ids::SnapshotId;
 
 /// The time that the weekly report is about.
 pub const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// The schedule's work on a cluster: a check, a lock, a clean-up, and sometimes a drill.
+/// The schedule's work on a cluster. A daily run gives work to the check, the lock, the clean-up, and sometimes a drill.
 ///
 /// It is recorded apart from the check. Otherwise a person's plan would cancel that day's lock and drill.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,33 +22,13 @@ pub struct DailyRun {
     pub stopped_at: Option<Timestamp>,
     /// Whether the cluster's volumes had the tag `etcd-backup=off`. The tag is lost when the volumes are deleted.
     pub is_off: bool,
-    /// Whether the run's check has found no backup.
-    pub has_no_backup: bool,
     /// The latest long lock, of this run or an earlier one. Only EC2 knows whether the lock still exists.
     pub long_lock: Option<LongLock>,
-    /// Why the run could not lock a snapshot.
-    pub lock_failure: Option<String>,
-    /// When to try the lock again, because DLM's run was still under way, or AWS has failed temporarily.
-    #[serde(default)]
-    pub lock_again_at: Option<Timestamp>,
-    /// When the newest backup must be read next. `None` while the cluster doesn't run.
-    #[serde(default)]
-    pub next_read_at: Option<Timestamp>,
-    /// Whether the snapshots of root volumes still have to be cleaned up: the cluster is parked, or AWS has failed.
-    #[serde(default)]
-    pub awaits_clean_up: bool,
-    /// Whether the run's drill waits until the other clusters have their checks.
-    #[serde(default)]
-    pub awaits_drill: bool,
-    /// Why the last clean-up has left some.
-    #[serde(default)]
-    pub clean_up_failure: Option<String>,
-    /// How many of those were deleted when, for the weekly report.
+    /// How many snapshots of root volumes were deleted when, for the weekly report.
     #[serde(default)]
     pub deleted_snapshots: Vec<(Timestamp, usize)>,
-    /// Whether EC2 no longer has the cluster, and it has got its long lock, or gets none.
     #[serde(default)]
-    pub is_deletion_handled: bool,
+    pub jobs: Jobs,
 }
 
 /// A lock of 90 days on the last good snapshot before a loss.

@@ -1,0 +1,155 @@
+//! One attempt of each job, within its time limit.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use etcd_backup_backups::OpenBackup;
+use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::restore::{Action, DailyRun, Event, Job, Outcome, Problem, WEEK};
+use jiff::{SignedDuration, Timestamp};
+use tokio::time::timeout;
+
+use super::due::REVIEWED_EVERY;
+use super::visit::Visit;
+use crate::context::Context;
+use crate::locks::{self, DELETION_LOCKED_UNTIL, Locked};
+use crate::{apply, clean_up, plan, watch};
+
+/// The daily check opens its backup again if that is older than this, because its KMS key may be gone.
+const TRUSTED_FOR: SignedDuration = SignedDuration::from_hours(2);
+/// A check repeats calls that fail for this time, so that it can record its outcome within its limit.
+const CHECK_RETRIED_FOR: SignedDuration = SignedDuration::from_mins(5);
+/// How often a job's progress is looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+/// For how long a job may transfer no byte of a backup. Each limit has room for both sources to give no answer.
+fn limit(job: Job) -> SignedDuration {
+    SignedDuration::from_mins(match job {
+        Job::Check | Job::Drill => 8,
+        Job::Lock | Job::Read => 5,
+        Job::CleanUp => 4,
+    })
+}
+
+/// Does work until it has transferred nothing for the job's limit, or the invocation must end.
+pub async fn within_limit<T>(context: Context<'_>, job: Job, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    let (mut bytes, mut progressed_at) = (context.aws.transferred_bytes(), Timestamp::now());
+    while Timestamp::now() < context.deadline.min(progressed_at + limit(job)) {
+        if let Ok(done) = timeout(LOOK_EVERY.min(context.time_left()), &mut work).await {
+            return Some(done);
+        }
+        if context.aws.transferred_bytes() != bytes {
+            (bytes, progressed_at) = (context.aws.transferred_bytes(), Timestamp::now());
+        }
+    }
+    None
+}
+
+/// Makes an attempt of any job but the drill, and notes its outcome in the run.
+pub async fn attempt(job: Job, visit: &mut Visit<'_>, run: &mut DailyRun) {
+    let (context, mut deleted) = (visit.context, 0);
+    let work = async {
+        match job {
+            Job::Check => check(visit, run).await,
+            Job::Lock => lock(visit, run).await,
+            Job::CleanUp => Ok(delete_root_snapshots(visit, &mut deleted).await),
+            Job::Read => read(visit, run).await,
+            Job::Drill => unreachable!("see begin_drill"),
+        }
+    };
+    let outcome = within_limit(context, job, Box::pin(work)).await;
+    end(job, visit, run, outcome);
+    let now = Timestamp::now();
+    run.deleted_snapshots.retain(|(at, _)| now < *at + WEEK);
+    run.deleted_snapshots.extend((deleted > 0).then_some((now, deleted)));
+}
+
+/// Makes the attempt of a drill. Returns it, if it has begun.
+pub async fn begin_drill(visit: &mut Visit<'_>, run: &mut DailyRun) -> Option<apply::Drill> {
+    let (context, mut begun) = (visit.context, None);
+    let work = async {
+        let backup = check_trusting(visit, Timestamp::MAX).await?;
+        if let Some(Ok(plan)) = visit.remembered.check.as_ref().map(|check| &check.outcome) {
+            super::watch(context, visit.cluster).await;
+            begun = Some(apply::begin_drill(context, plan.clone(), backup).await?);
+        }
+        Ok(Outcome::Done)
+    };
+    let outcome = within_limit(context, Job::Drill, Box::pin(work)).await;
+    end(Job::Drill, visit, run, outcome);
+    begun
+}
+
+fn end(job: Job, visit: &Visit<'_>, run: &mut DailyRun, outcome: Option<Result<Outcome, Problem>>) {
+    let outcome = match outcome {
+        Some(Ok(outcome)) => outcome,
+        Some(Err(problem)) => Outcome::Failed { why: text(visit, &problem), is_temporary: problem.outage().is_some() },
+        None => Outcome::Failed { why: "the function restore has run out of time.".to_owned(), is_temporary: true },
+    };
+    if let Outcome::Failed { why, .. } = &outcome {
+        tracing::warn!(?job, why, "job failed");
+    }
+    run.jobs[job].end(outcome, Timestamp::now());
+}
+
+fn text(visit: &Visit<'_>, problem: &Problem) -> String {
+    problem.text(&Event::new(Action::Check, visit.cluster), visit.context.shell).into()
+}
+
+/// A refusal is an outcome of a check, so it has finished.
+async fn check(visit: &mut Visit<'_>, run: &DailyRun) -> Result<Outcome, Problem> {
+    let is_daily = run.jobs[Job::Check].succeeded_at < Some(run.began_at);
+    check_trusting(visit, if is_daily { Timestamp::now() - TRUSTED_FOR } else { Timestamp::MIN }).await?;
+    Ok(Outcome::Done)
+}
+
+/// Fails if the check shows nothing.
+async fn check_trusting(visit: &mut Visit<'_>, since: Timestamp) -> Result<Option<OpenBackup>, Problem> {
+    let context =
+        Context { deadline: visit.context.deadline.min(Timestamp::now() + CHECK_RETRIED_FOR), ..visit.context };
+    let last = &mut visit.remembered.check;
+    let (check, backup) = plan::check_by_schedule(context, visit.cluster, last.as_ref(), since).await?;
+    match &last.insert(check).outcome {
+        Err(problem) if problem.outage().is_some() => Err(problem.clone()),
+        _ => Ok(backup),
+    }
+}
+
+async fn read(visit: &Visit<'_>, run: &mut DailyRun) -> Result<Outcome, Problem> {
+    let watched = watch::read(visit.context, visit.cluster, visit.remembered.check.as_ref()).await?;
+    let now = Timestamp::now();
+    if watched.needs_check {
+        run.jobs[Job::Check].wanted_at = Some(now);
+    }
+    // If the next backup is late, each review looks for it.
+    Ok(Outcome::Until(watched.again_at.filter(|at| *at > now).unwrap_or(now + REVIEWED_EVERY)))
+}
+
+async fn lock(visit: &mut Visit<'_>, run: &mut DailyRun) -> Result<Outcome, Problem> {
+    let gone_since = visit.found.is_none().then_some(run.reviewed_at);
+    let refusal = visit.remembered.check.as_ref().and_then(|check| check.outcome.as_ref().err());
+    match locks::lock(visit.context, visit.cluster, run.long_lock.as_ref(), gone_since, visit.locks).await {
+        Ok(Locked::Done) => {}
+        Ok(Locked::Long(lock)) => run.long_lock = Some(lock),
+        Ok(Locked::TooEarly(due_at)) => return Ok(Outcome::Until(due_at)),
+        Err(problem) if gone_since.is_some() && problem.kind() == ErrorKind::ClusterNotFound => {}
+        Err(problem) if gone_since.is_some_and(|at| Timestamp::now() > at + DELETION_LOCKED_UNTIL) => {
+            return Ok(Outcome::Refused(text(visit, &problem)));
+        }
+        Err(problem) if problem.outage().is_some() || gone_since.is_some() => return Err(problem),
+        // The check has the same problem, and reports it.
+        Err(problem) if refusal.map(Problem::kind) == Some(problem.kind()) => {}
+        Err(problem) => return Err(problem),
+    }
+    Ok(Outcome::Done)
+}
+
+/// A lasting obstacle ends the day's clean-up, because each attempt may read the newest snapshots, which costs money.
+async fn delete_root_snapshots(visit: &mut Visit<'_>, deleted: &mut usize) -> Outcome {
+    let Err(stop) = clean_up::root_snapshots(visit.context, visit.cluster, visit.locks, deleted).await else {
+        return Outcome::Done;
+    };
+    let why = stop.text(visit.cluster, visit.context.shell);
+    if stop.is_transient() { Outcome::Failed { why, is_temporary: true } } else { Outcome::Refused(why) }
+}
