@@ -240,7 +240,7 @@ def test_a_file_that_brings_the_accepted_cluster_back_is_resolved_with_its_first
         assert aws.command("restore", NAME, "--file", tmp_path / "db", "--state", STORE, "-y").returncode == 0
         aws.advance(minutes=2)
     assert aws.invoke("audit", {"alert": "changes"})["findings"] == []
-    assert stack.run(minutes=15) == [RESOLVED]
+    assert stack.run(minutes=30) == [RESOLVED]
 
 
 def test_after_a_copy_of_the_emptied_etcd_the_restore_still_comes_first(aws, stack, cluster):

@@ -289,7 +289,7 @@ def test_the_next_daily_run_repeats_a_failed_drill(aws):
     stack = Stack(aws, DRILL_INTERVAL_DAYS="7")
     stack.add_cluster()
     outage = aws.fail("ebs", "StartSnapshot", count=10**6)
-    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    assert stack.run(minutes=45) == [f"CRITICAL: not restorable for {NAME}"]
     outage.count = 0
     aws.advance(hours=23)
     assert stack.run(minutes=30) == [f"RESOLVED: not restorable for {NAME}"]
@@ -651,6 +651,8 @@ def test_an_old_stop_of_dlm_does_not_page_for_a_new_cluster(aws, stack, cluster)
 
 def test_only_the_audit_of_every_15_minutes_has_a_record_and_feeds_the_alarms(aws, stack, cluster):
     cluster.lose_volumes()
+    # The daily list only has an unconfirmed finding if the other audits have stopped.
+    aws.advance(minutes=45)
     alarms = [template.properties(name)["MetricName"] for name in ("FindingsCritical", "NoAudit")]
     before = [metric(aws, name) for name in alarms]
     aws.calls.clear()
@@ -670,6 +672,7 @@ def test_wrong_events_are_refused(aws, event):
 def test_a_message_that_could_not_be_published_comes_with_the_next_audit(aws, stack, cluster):
     cluster.lose_volumes()
     stack.run(minutes=15)
+    aws.advance(minutes=10)
     aws.fail("sns", "Publish", code="AuthorizationError", status=403)
     assert "sns:Publish" in refusal(aws.invoke, "audit", CHANGES).message
     assert stack.run(minutes=15) == [LOST]
@@ -681,6 +684,7 @@ def test_a_denied_record_loses_no_alert(aws, cluster, operation):
     aws.fail("dynamodb", operation, count=10**6, code="AccessDeniedException", status=400)
     for event in (CHANGES, SCHEDULED_EVENT):
         assert ("Alerts may be repeated" in aws.invoke("audit", event)["text"]) == (event == CHANGES)
+        aws.advance(minutes=45)
     assert [message["subject"].startswith(LOST) for message in aws.messages] == [True, True]
 
 
@@ -700,7 +704,10 @@ def test_an_audit_that_is_overtaken_by_another_loses_no_alert(aws, stack, cluste
     with aws.functions[calls_of(aws, "PutItem")[-1].access_key_id].suspended():
         cluster.lose_volumes()
         retries.count = 0
-        assert [aws.invoke("audit", CHANGES)["alerted"] for _ in range(2)] == [False, True]
+        assert not aws.invoke("audit", CHANGES)["alerted"]
+        with aws.server.lock:
+            aws.clock.move_to(aws.now + timedelta(minutes=10))
+        assert aws.invoke("audit", CHANGES)["alerted"]
     slow.result()
     assert stack.run(minutes=30) == []
     aws.restore({"cluster": NAME})

@@ -193,6 +193,64 @@ def test_a_cluster_is_only_excluded_by_all_its_volumes(aws):
     assert critical(stack.until(90, critical)) == [f"CRITICAL: not restorable for {NAME}"]
 
 
+def test_a_loss_of_the_untagged_volumes_excludes_no_cluster(aws):
+    stack, cluster = running(aws)
+    aws.boto("ec2").create_tags(Resources=[cluster.volumes["events/a"]], Tags=tag_list({"etcd-backup": "off"}))
+    cluster.lose_volumes("main/a")
+    assert critical(stack.run(minutes=30)) == [f"CRITICAL: volume missing for {NAME}"]
+    stack.delete(cluster)
+    stack.run(minutes=30)
+    assert stack.text.startswith("CRITICAL") and not latest(aws, "daily")["is_off"]
+
+
+def test_the_check_of_a_person_ends_the_pauses(aws):
+    stack, _ = running(aws)
+    at_time(aws, "06:16")
+    fault = break_backups(aws, ["ebs"], hangs=False)
+    subjects = stack.until(145)
+    aws.before_each_call.remove(fault)
+    aws.invoke("restore", {"action": "check", "cluster": NAME})
+    assert critical(subjects) == [] and stack.until(75) == [] and stack.text.startswith("OK")
+
+
+def test_a_deletion_ends_the_work_for_the_daily_lock(aws):
+    stack, cluster = running(aws)
+    at_time(aws, "06:50")
+    failure = down(aws, "ec2", "LockSnapshot", "RequestLimitExceeded", 503)
+    stack.run(minutes=15)
+    failure.count = 0
+    stack.delete(cluster)
+    assert {*stack.run(hours=3)} == {f"CRITICAL: volume missing for {NAME}"}
+
+
+def test_an_event_about_a_cluster_without_records_expires_nothing(aws):
+    Stack(aws)
+    with pytest.raises(FunctionError):
+        aws.invoke("restore", {"action": "cancel", "cluster": NAME})
+    for _ in range(2):
+        aws.invoke("restore", SCHEDULED_EVENT)
+    assert not calls_of(aws, "DeleteItem")
+
+
+def test_a_stopped_drill_comes_before_new_ones(aws):
+    stack, order = Stack(aws, DRILL_INTERVAL_DAYS="7"), []
+    for name in "ab":
+        stack.add_cluster(f"{name}.mycompany.tld").back_up_by_kops(STORE)
+
+    def observe(call):
+        if call.operation == "PutItem" and (key := call.parameters["Item"]["cluster"]["S"]).endswith("/drill"):
+            order.append(key[0])
+            if len(order) == 2:
+                aws.functions[call.access_key_id].kill()
+
+    aws.before_each_call.append(observe)
+    with pytest.raises(FunctionError):
+        aws.invoke("restore", SCHEDULED_EVENT)
+    aws.advance(minutes=1)
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert order == sorted(order) and order[-1] == "b"
+
+
 def disturb_the_daily_run(aws, disturb):
     """Returns the calls of the daily run. `disturb` gets each of them, and says whether it has done something."""
     aws.reset()

@@ -20,7 +20,10 @@ def test_a_loss_in_500_clusters_is_told_without_running_out_of_file_descriptors(
     def audit_twice():
         account.multiply(500)
         aws.messages.clear()
-        answers = [aws.invoke("audit", {"alert": "changes"}) for _ in range(2)]
+        answers = []
+        for _ in range(2):
+            aws.advance(minutes=10)
+            answers.append(aws.invoke("audit", {"alert": "changes"}))
         assert "Too many open files" not in aws.logs("audit") + str(answers)
         return answers[-1], [message["subject"].partition(" in ")[0] for message in aws.messages]
 

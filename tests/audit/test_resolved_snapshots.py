@@ -126,13 +126,14 @@ def test_a_cluster_that_has_never_had_a_snapshot_is_resolved_by_the_first_of_dlm
 
 
 @pytest.mark.slow
-def test_a_snapshot_from_before_the_page_resolves_it_when_it_is_completed(aws):
+def test_a_pending_snapshot_is_a_warning_until_it_is_completed(aws):
     stack, _ = running(aws, HOURLY_RETAIN_COUNT="0")
     aws.advance(hours=21)
     aws.snapshot_pending_seconds = 3 * 3600
     aws.advance(hours=2)
-    assert stack.run(minutes=45) == [PAGE]
-    assert resolved(stack, hours=3) == [RESOLVED]
+    # The second one is the daily list.
+    assert stack.run(hours=4) == 2 * [f"WARNING: snapshots are still pending for {NAME}"]
+    assert stack.text.startswith("OK")
 
 
 @pytest.mark.slow

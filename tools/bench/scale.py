@@ -8,12 +8,17 @@ from typing import Any
 from unittest.mock import patch
 
 from harness.aws import SCHEDULED_EVENT, Aws
+from harness.capacity import counted_units
 from harness.large_account import large_account
+from harness.stack import STORE, Stack, at_time
 from measuring import RELEASE, cost_of, peak_kib, programs_in, report, report_target
 
 CLUSTERS_MAX = 500
 # `MemorySize` of the function audit in template.yaml.
 AUDIT_MIB = 512
+# On demand, in us-east-1.
+DOLLARS_PER_READ, DOLLARS_PER_WRITE = 0.125e-6, 0.625e-6
+DAYS_OF_MONTH = 30.4
 
 
 def large_audit(aws: Aws) -> None:
@@ -57,7 +62,33 @@ def daily_runs(aws: Aws) -> None:
     report_target("items for ten times the clusters, ratio", listed[1] / listed[0], 10)
 
 
-def morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
+def table(aws: Aws) -> None:
+    """What DynamoDB charges for one cluster whose records are 90 days old, from one day with all schedules."""
+    stack = Stack(aws, DRILL_INTERVAL_DAYS="7")
+    stack.add_cluster(control_plane_nodes=3).write_spec(STORE)
+    for _ in range(89):
+        at_time(aws, "07:20")
+        stack.run(minutes=15)
+        aws.calls.clear()
+    stack.run(hours=24)
+    with counted_units(aws) as units, aws.schedule():
+        stack.run(only=("converge", "audit"), hours=24)
+    assert stack.text.startswith("OK"), stack.text
+    reads, writes = units.read * DAYS_OF_MONTH, units.written * DAYS_OF_MONTH
+    print(f"table: {reads:.0f} read units and {writes:.0f} write units a month")
+    print(f"  the writes cost ${writes * DOLLARS_PER_WRITE:.3f}")
+    report_target("cents for the reads", 100 * reads * DOLLARS_PER_READ, 5)
+
+
+def morning(aws: Aws) -> None:
+    """`BEFORE` is the folder with the programs of another release build."""
+    for folder in filter(None, (RELEASE, os.environ.get("BEFORE"))):
+        aws.reset()
+        with programs_in(Path(folder).absolute()):
+            _morning(aws)
+
+
+def _morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
     """From 06:45 to 08:00 with the most clusters, if each call takes this long. Time stands still while the CPU works."""
     serve, most = aws._serve_function, 0
 

@@ -74,6 +74,7 @@ pub async fn start(
             }
         }
     };
+    context.watch(plan.cluster()).await;
     context.with_retry(begin).await?;
     follow(context, &key, &plan.id, backup).await
 }
@@ -152,6 +153,7 @@ fn outdated(plan: &Plan, why: Outdated) -> Problem {
 
 /// Begins a drill. If another one has begun meanwhile, this returns that one instead.
 pub async fn begin_drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>) -> Result<Drill, Problem> {
+    context.watch(plan.cluster()).await;
     loop {
         let mut drills = context.records.drills(plan.cluster()).await?;
         if let Some(id) = drills.unfinished().map(Restore::id).cloned() {

@@ -118,9 +118,6 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         let action: &str = event.action.into();
         tracing::info!(action, reported_caller = context.caller_arn, "change requested");
     }
-    if is_destructive(&invocation.event) || event.action == Action::Drill {
-        schedule::watch(context, &event.cluster).await;
-    }
     let mut response = respond(context, &event).await.map_err(|problem| problem.error(&event, context.shell));
     // Say if the stack doesn't know the person's state store. A plan says that in its field `unchecked`.
     if let Ok(Response::List(list)) = &mut response {

@@ -20,23 +20,21 @@ use etcd_backup_core::restore::{Problem, Record, Restore};
 use etcd_backup_records::{AGENDA, Outbox, Remembered};
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use tracing::Instrument;
 
-use self::agenda::{Agenda, Entry, Turn};
+use self::agenda::{Agenda, Entry, TAKEN_MAX, Turn};
 use self::found::Found;
 pub use self::found::find_clusters;
-use self::visit::Visit;
+use self::visit::{Checked, Visit};
 use crate::apply;
-use crate::context::Context;
+use crate::context::{Context, WATCHED_FOR};
 use crate::locks::KnownLocks;
 
 /// With less time than this, an invocation leaves a visit to the next one.
 const RUN_SECONDS_MIN: u64 = 10 * 60;
 /// Lambda has 1,024 file descriptors. The invocation of the next minute takes the restores that wait here.
 const RESTORES_AT_ONCE: usize = 16;
-/// A cluster is watched for this time after the end of the invocation that has asked for it.
-const WATCHED_FOR: SignedDuration = SignedDuration::from_mins(5);
 
 type Known = BTreeMap<ClusterName, Remembered>;
 
@@ -53,7 +51,7 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
     log_failure(records.unwatch(ended.keys()).await.map_err(Problem::from));
     for (cluster, _) in known.iter().filter(|(_, remembered)| due::needs_watching(remembered)) {
         if watched.get(cluster).is_none_or(|until| *until < now + WATCHED_FOR) {
-            watch(context, cluster).await;
+            context.watch(cluster).await;
         }
     }
     for (cluster, _) in known.iter().filter(|(_, remembered)| !remembered.unsent.is_empty()) {
@@ -69,15 +67,6 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         stream::iter(restores).for_each_concurrent(RESTORES_AT_ONCE, |record| resume(context, record)).await;
     }
     Ok(())
-}
-
-/// Lets the schedule read a cluster's records each minute, until this invocation has surely ended.
-pub async fn watch(context: Context<'_>, cluster: &ClusterName) {
-    if let Err(error) =
-        context.records.watch(cluster, context.deadline.saturating_add(WATCHED_FOR).unwrap_or(Timestamp::MAX)).await
-    {
-        tracing::warn!(%cluster, %error, "the schedule only looks at the cluster with its next scan");
-    }
 }
 
 /// Leaves out the clusters whose records can't be read. They stay due.
@@ -108,6 +97,7 @@ async fn visit_all(
     };
     let mut entries = BTreeMap::from_iter(known.iter().map(entry));
     let (locks, mut taken) = (&mut KnownLocks::default(), BTreeSet::new());
+    let checked = &mut None;
     loop {
         let is_first = taken.is_empty();
         let turns = change(context, &mut agenda, |agenda| {
@@ -118,7 +108,11 @@ async fn visit_all(
             if is_first {
                 agenda.compare(existing, Timestamp::now());
             }
-            if is_first || has_time(context) { agenda.take(&taken, Timestamp::now()) } else { Vec::new() }
+            if is_first || has_time(context) || checked.is_some() {
+                agenda.take(&taken, Timestamp::now())
+            } else {
+                Vec::new()
+            }
         });
         let turns = turns.await;
         if turns.is_empty() {
@@ -129,15 +123,19 @@ async fn visit_all(
         let unknown = Vec::from_iter(turns.iter().map(|(cluster, _)| cluster).filter(|cluster| !is_known(*cluster)));
         let mut loaded = load(context, unknown.iter().copied()).await;
         entries.clear();
-        for (cluster, turn) in &turns {
-            let may_begin = taken.is_empty() || has_time(context);
+        for (number, (cluster, turn)) in (1..).zip(&turns) {
+            // The data of a check is only kept for its own drill, because the disk may have room for no other.
+            checked.take_if(|checked: &mut Checked| *turn != Turn::Drill || checked.plan.cluster() != cluster);
+            let may_begin = taken.is_empty() || has_time(context) || checked.is_some();
             taken.insert((cluster.clone(), *turn));
             let remembered = match loaded.remove(cluster) {
                 None if !unknown.contains(&cluster) => Some(known.remove(cluster).unwrap_or_default()),
                 loaded => loaded,
             };
             let Some(remembered) = remembered.filter(|_| may_begin) else { continue };
-            let mut visit = Visit { context, cluster, found: existing.get(cluster), remembered, locks };
+            let is_last = number == turns.len() && number < TAKEN_MAX;
+            let mut visit =
+                Visit { context, cluster, found: existing.get(cluster), remembered, locks, is_last, checked };
             let work = async { if *turn == Turn::Drill { visit.drill().await } else { visit.make().await } };
             match Box::pin(work).instrument(log::about(Some(cluster), None)).await {
                 Ok(()) => entries.extend([entry((cluster, &visit.remembered))]),

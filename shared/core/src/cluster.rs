@@ -113,13 +113,14 @@ impl<'a> Cluster<'a> {
         self.snapshots.values().map(|snapshots| snapshots[0])
     }
 
-    /// Whether all its volumes have the tag `etcd-backup=off`. Without volumes, its newest snapshots show that.
+    /// Whether all its volumes have the tag `etcd-backup=off`.
+    ///
+    /// Without one of `main`, its newest snapshots must have it too, because a loss must not exclude a cluster.
     pub fn is_off(&self) -> bool {
         let is_off = |tags: &Tags| tags.get(OFF).is_some_and(|value| value == "off");
-        if self.volumes.is_empty() {
-            return !self.snapshots.is_empty() && self.latest_snapshots().all(|last| is_off(&last.tags));
-        }
+        let were_off = || !self.snapshots.is_empty() && self.latest_snapshots().all(|last| is_off(&last.tags));
         self.volumes.values().flatten().all(|volume| is_off(&volume.tags))
+            && (self.volumes_of_main().next().is_some() || were_off())
     }
 
     /// When the volumes of `main` were created, if all of them were created from snapshots.

@@ -75,6 +75,8 @@ pub struct Records<'a> {
 /// Everything that is remembered about a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Remembered {
+    /// Whether the function restore has any record of it.
+    pub has_records: bool,
     pub restores: Record<Restore>,
     /// Whether the record of its restores can't be read. `restores` is then empty.
     pub are_restores_unreadable: bool,
@@ -357,6 +359,7 @@ impl<'a> Records<'a> {
     }
 
     fn add(self, remembered: &mut Remembered, topic: &str, key: &str, item: &Item) {
+        remembered.has_records = true;
         match topic {
             "" => {
                 match parse(key, item) {

@@ -98,7 +98,7 @@ impl Listed<'_> {
     /// Whether somebody has switched its audit off. Without volumes, the record knows a tag that the snapshots may lack.
     pub fn is_off(&self) -> bool {
         let was_off = self.records.and_then(|records| records.daily_run.latest()).is_some_and(|run| run.is_off);
-        self.etcd.is_off() || self.etcd.volumes.is_empty() && was_off
+        self.etcd.is_off() || self.etcd.volumes_of_main().next().is_none() && was_off
     }
 
     /// Whether an etcd cluster or a member has no volume with its etcd tag, or none that is attached although it should be.

@@ -174,8 +174,10 @@ fn late_checks(facts: &Facts, cluster: &AuditedCluster, run: &DailyRun) -> Optio
     }
     let (now, check) = (facts.now, cluster.check());
     let checked_at = check.map_or(run.began_at, |check| check.began_at);
+    // A person's check does the work of both jobs.
+    let read_at = check.map_or(Timestamp::MIN, |check| check.began_at);
     let late_job = |job, name| {
-        let due_at = run.jobs[job].owed_since().filter(|at| now > *at + REVIEWED_WITHIN)?;
+        let due_at = run.jobs[job].owed_since().filter(|at| now > read_at.max(*at) + REVIEWED_WITHIN)?;
         let why = run.jobs[job].why_undone().map_or(".".to_owned(), |why| format!(": {why}"));
         Some(format!("The {name} that was due at {} keeps failing{why}", utc(due_at)))
     };

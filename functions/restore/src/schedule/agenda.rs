@@ -17,7 +17,7 @@ use super::found::Found;
 /// This is every 15th invocation, even if one is some seconds early.
 const SCANNED_EVERY: SignedDuration = SignedDuration::from_secs(14 * 60 + 30);
 /// An invocation takes so many visits at a time, and other invocations leave them to it for [`TAKEN_FOR`].
-const TAKEN_MAX: usize = 10;
+pub const TAKEN_MAX: usize = 10;
 const TAKEN_FOR: SignedDuration = SignedDuration::from_secs(50);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

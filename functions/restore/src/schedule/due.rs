@@ -40,6 +40,8 @@ pub fn next(
     let other = match found {
         Some(found) if awaits_first_backup(cluster, remembered, found, now) => Some(now),
         Some(found) => Some(review_at(remembered, found).min(run_at(remembered, found, settings))),
+        // Otherwise the audit would wait for work that was dropped.
+        None if remembered.daily_run.latest().is_some_and(|stored| *stored != run) => Some(now),
         None => expire_at(remembered),
     };
     let jobs = Job::ALL.into_iter().filter(|job| *job != Job::Drill).filter_map(due_at);
@@ -49,7 +51,8 @@ pub fn next(
     };
     Due {
         visit_at: when_free(jobs.chain(other).min()),
-        drill_at: if remembered.drills.needs_work(now) { Some(now) } else { when_free(due_at(Job::Drill)) },
+        // A drill that has begun comes before all others.
+        drill_at: remembered.drills.needs_work(now).then_some(Timestamp::UNIX_EPOCH).or(when_free(due_at(Job::Drill))),
     }
 }
 
@@ -89,6 +92,12 @@ pub fn with_work(remembered: &Remembered, found: Option<&Found>, settings: &Sett
             [(Job::Check, true), (Job::Lock, true), (Job::CleanUp, has_clean_up), (Job::Drill, has_drill)]
         {
             if has_work { run.jobs[job].wanted_at = Some(now) } else { run.jobs[job].drop_work() }
+        }
+    }
+    // A check that has read the backups shows that they can be read again, whoever has asked for it.
+    if let Some(check) = remembered.check.as_ref().filter(|check| check.is_restorable().is_some()) {
+        for job in Job::ALL.into_iter().filter(|job| *job != Job::Drill) {
+            run.jobs[job].end_pause(check.began_at);
         }
     }
     if is_read_hourly(found, remembered.check.as_ref()) {
@@ -179,5 +188,6 @@ pub fn expire_at(remembered: &Remembered) -> Option<Timestamp> {
         remembered.deleted_at(),
         restores.map(|restore| restore.progressed_at),
     );
-    (!remembered.are_restores_unreadable).then(|| times.max().unwrap_or_default() + RECORDS_KEPT)
+    (remembered.has_records && !remembered.are_restores_unreadable)
+        .then(|| times.max().unwrap_or_default() + RECORDS_KEPT)
 }

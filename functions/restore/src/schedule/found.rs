@@ -21,7 +21,6 @@ pub struct Found {
     pub is_off: bool,
     /// Whether its autoscaling groups want no control-plane node.
     is_stopped: bool,
-    has_etcd_volumes: bool,
     /// Its place among all clusters.
     pub position: usize,
 }
@@ -34,7 +33,7 @@ impl Found {
     /// Notes in a daily run what the audit can't see later.
     pub fn note(&self, run: &mut DailyRun, now: Timestamp) {
         run.reviewed_at = now;
-        run.is_off = self.is_off || run.is_off && !self.has_etcd_volumes;
+        run.is_off = self.is_off || run.is_off && self.volumes.is_empty();
         if self.is_stopped {
             run.stopped_at = Some(now);
         }
@@ -63,7 +62,7 @@ pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName,
         }
     }
     for (position, (name, found)) in clusters.iter_mut().enumerate() {
-        (found.position, found.has_etcd_volumes) = (position, etcd.contains_key(name));
+        found.position = position;
         found.is_off = etcd.get(name).is_some_and(Cluster::is_off);
     }
     Ok(clusters)

@@ -3,14 +3,13 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use etcd_backup_backups::OpenBackup;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::restore::{Action, DailyRun, Event, Job, Outcome, Problem, WEEK};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::timeout;
 
 use super::due::REVIEWED_EVERY;
-use super::visit::Visit;
+use super::visit::{Checked, Visit};
 use crate::context::Context;
 use crate::locks::{self, DELETION_LOCKED_UNTIL, Locked};
 use crate::{apply, clean_up, plan, watch};
@@ -19,6 +18,8 @@ use crate::{apply, clean_up, plan, watch};
 const TRUSTED_FOR: SignedDuration = SignedDuration::from_hours(2);
 /// A check repeats calls that fail for this time, so that it can record its outcome within its limit.
 const CHECK_RETRIED_FOR: SignedDuration = SignedDuration::from_mins(5);
+/// A larger database isn't held for the drill, because the lock couldn't free that room.
+const HELD_BYTES_MAX: u64 = 1 << 30;
 /// How often a job's progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
@@ -66,13 +67,12 @@ pub async fn attempt(job: Job, visit: &mut Visit<'_>, run: &mut DailyRun) {
 }
 
 /// Makes the attempt of a drill. Returns it, if it has begun.
-pub async fn begin_drill(visit: &mut Visit<'_>, run: &mut DailyRun) -> Option<apply::Drill> {
+pub async fn begin_drill(visit: &mut Visit<'_>, run: &mut DailyRun, checked: Option<Checked>) -> Option<apply::Drill> {
     let (context, mut begun) = (visit.context, None);
     let work = async {
-        let backup = check_trusting(visit, Timestamp::MAX).await?;
-        if let Some(Ok(plan)) = visit.remembered.check.as_ref().map(|check| &check.outcome) {
-            super::watch(context, visit.cluster).await;
-            begun = Some(apply::begin_drill(context, plan.clone(), backup).await?);
+        let checked = if checked.is_some() { checked } else { check_trusting(visit, Timestamp::MAX).await? };
+        if let Some(Checked { plan, backup }) = checked {
+            begun = Some(apply::begin_drill(context, plan, backup).await?);
         }
         Ok(Outcome::Done)
     };
@@ -98,21 +98,40 @@ fn text(visit: &Visit<'_>, problem: &Problem) -> String {
 }
 
 /// A refusal is an outcome of a check, so it has finished.
-async fn check(visit: &mut Visit<'_>, run: &DailyRun) -> Result<Outcome, Problem> {
-    let is_daily = run.jobs[Job::Check].succeeded_at < Some(run.began_at);
-    check_trusting(visit, if is_daily { Timestamp::now() - TRUSTED_FOR } else { Timestamp::MIN }).await?;
+async fn check(visit: &mut Visit<'_>, run: &mut DailyRun) -> Result<Outcome, Problem> {
+    let (is_daily, now) = (run.jobs[Job::Check].succeeded_at < Some(run.began_at), Timestamp::now());
+    let is_for_drill = visit.is_last && run.jobs.due_at(Job::Drill).is_some_and(|at| at <= now);
+    *visit.checked = None;
+    let checked = match (is_for_drill, is_daily) {
+        (true, _) => check_trusting(visit, Timestamp::MAX).await?,
+        (false, true) => check_trusting(visit, now - TRUSTED_FOR).await?,
+        (false, false) => check_trusting(visit, Timestamp::MIN).await?,
+    };
+    *visit.checked = checked.filter(|_| is_for_drill).map(|Checked { plan, backup }| Checked {
+        backup: backup.filter(|backup| backup.metadata.size_bytes <= HELD_BYTES_MAX),
+        plan,
+    });
+    // Only the drill of a new cluster waits for a check that passes.
+    let refusal = visit.remembered.check.as_ref().and_then(|check| check.outcome.as_ref().err());
+    if refusal.is_some_and(|it| it.kind() != ErrorKind::NoBackup || visit.remembered.drills.latest().is_some()) {
+        run.jobs[Job::Drill].drop_work();
+    }
+    // It has read the newest backups.
+    if run.jobs[Job::Read].wanted_at.is_some_and(|at| at <= now) {
+        run.jobs[Job::Read].end(Outcome::Until(now + REVIEWED_EVERY), Timestamp::now());
+    }
     Ok(Outcome::Done)
 }
 
-/// Fails if the check shows nothing.
-async fn check_trusting(visit: &mut Visit<'_>, since: Timestamp) -> Result<Option<OpenBackup>, Problem> {
+/// Fails if the check shows nothing, and returns `None` if it is refused.
+async fn check_trusting(visit: &mut Visit<'_>, since: Timestamp) -> Result<Option<Checked>, Problem> {
     let context =
         Context { deadline: visit.context.deadline.min(Timestamp::now() + CHECK_RETRIED_FOR), ..visit.context };
     let last = &mut visit.remembered.check;
     let (check, backup) = plan::check_by_schedule(context, visit.cluster, last.as_ref(), since).await?;
     match &last.insert(check).outcome {
         Err(problem) if problem.outage().is_some() => Err(problem.clone()),
-        _ => Ok(backup),
+        outcome => Ok(outcome.as_ref().ok().map(|plan| Checked { plan: plan.clone(), backup })),
     }
 }
 

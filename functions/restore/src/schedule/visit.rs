@@ -1,9 +1,9 @@
 //! The schedule's work on one cluster: the jobs that are due, and the review of its check.
 
-use etcd_backup_backups::state_store;
+use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{Check, DailyRun, Job, Problem, Record};
+use etcd_backup_core::restore::{Check, DailyRun, Job, Plan, Problem, Record};
 use etcd_backup_records::{Remembered, daily_run_key};
 use jiff::{SignedDuration, Timestamp};
 
@@ -27,6 +27,15 @@ pub struct Visit<'a> {
     /// It follows the visit's own writes.
     pub remembered: Remembered,
     pub locks: &'a mut KnownLocks,
+    /// Whether no other visit is due, so that a drill can follow at once.
+    pub is_last: bool,
+    pub checked: &'a mut Option<Checked>,
+}
+
+/// What a check has found, for the drill that follows it.
+pub struct Checked {
+    pub plan: Plan,
+    pub backup: Option<OpenBackup>,
 }
 
 impl Visit<'_> {
@@ -38,6 +47,7 @@ impl Visit<'_> {
         } else if due::expire_at(&self.remembered).is_some_and(|at| at < now) {
             context.records.delete(cluster).await?;
             tracing::info!("records of a deleted cluster expired");
+            self.remembered = Remembered::default();
             return Ok(());
         }
         let mut run = due::with_work(&self.remembered, self.found, context.settings, now);
@@ -71,11 +81,11 @@ impl Visit<'_> {
     /// Resumes the cluster's drill, or begins one if that is due.
     pub async fn drill(&mut self) -> Result<(), Problem> {
         let (context, now) = (self.context, Timestamp::now());
-        let mut run = self.remembered.daily_run.latest().cloned().unwrap_or_default();
+        let (mut run, checked) = (self.remembered.daily_run.latest().cloned().unwrap_or_default(), self.checked.take());
         if self.remembered.drills.needs_work(now) {
             resume(context, &self.remembered.drills).await;
         } else if !self.is_busy() && self.is_due(Job::Drill, &run) && self.save(&mut run, Some(Job::Drill)).await? {
-            let begun = jobs::begin_drill(self, &mut run).await;
+            let begun = jobs::begin_drill(self, &mut run, checked).await;
             // The other jobs don't wait for the drill.
             log_failure(self.save(&mut run, None).await.map(drop));
             if let Some(drill) = begun {
@@ -140,7 +150,9 @@ impl Visit<'_> {
     }
 
     async fn needs_review(&self, run: &DailyRun) -> bool {
-        let (Some(found), now) = (self.found, Timestamp::now()) else { return false };
+        let (Some(found), now) = (self.found, Timestamp::now()) else {
+            return self.remembered.daily_run.latest().is_some_and(|stored| stored != run);
+        };
         if due::review_at(&self.remembered, found) <= now {
             return true;
         } else if !due::awaits_first_backup(self.cluster, &self.remembered, found, now) {

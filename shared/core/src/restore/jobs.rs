@@ -27,7 +27,7 @@ impl Job {
     fn pauses(self) -> (SignedDuration, SignedDuration) {
         match self {
             Self::Drill => (SignedDuration::from_hours(2), SignedDuration::from_hours(23)),
-            _ => (SignedDuration::from_mins(5), SignedDuration::from_mins(55)),
+            _ => (SignedDuration::from_mins(10), SignedDuration::from_mins(55)),
         }
     }
 }
@@ -115,6 +115,14 @@ impl Attempts {
     /// Notes that the job's work is no longer needed.
     pub fn drop_work(&mut self) {
         (self.wanted_at, self.failing_since) = (None, None);
+        self.failure.take_if(|failure| failure.is_temporary);
+    }
+
+    /// Notes that the cause of a failure from before this time may be gone.
+    pub fn end_pause(&mut self, at: Timestamp) {
+        if self.failing_since.is_some() && self.attempted_at < Some(at) {
+            self.wanted_at = self.wanted_at.max(Some(at));
+        }
     }
 
     /// Since when the job has had work without finishing it. That may be in the future.
@@ -177,8 +185,8 @@ mod tests {
     #[test]
     fn the_pause_grows_up_to_an_hour_or_a_day() {
         for (job, dies, expected) in [
-            (Job::Read, false, [5, 5, 5, 7, 11, 16, 25, 37, 55, 55]),
-            (Job::Check, true, [22, 33, 50, 55, 55, 55, 55, 55, 55, 55]),
+            (Job::Read, false, [10, 10, 10, 15, 22, 33, 50, 55, 55, 55]),
+            (Job::Check, true, [25, 35, 52, 55, 55, 55, 55, 55, 55, 55]),
             (Job::Drill, false, [120, 120, 120, 180, 270, 405, 607, 911, 1366, 1380]),
         ] {
             let mut jobs = wanted(job);
@@ -200,7 +208,7 @@ mod tests {
             (Outcome::Done, None, None, None),
             (Outcome::Until(minute(60)), Some(60), Some(60), None),
             (Outcome::Refused("held".to_owned()), None, None, Some("held")),
-            (failed(), Some(7), Some(0), Some("why")),
+            (failed(), Some(12), Some(0), Some("why")),
         ] {
             let mut jobs = wanted(Job::Lock);
             jobs[Job::Lock].begin(minute(1));
