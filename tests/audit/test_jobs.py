@@ -267,11 +267,12 @@ def disturb_the_daily_run(aws, disturb):
                 aws.before_each_call.remove(observe)
 
     def is_done(_):
-        return calls_of(aws, "LockSnapshot") and latest(aws, "check")["began_at"] > f"{began:%FT%T}"
+        check = latest(aws, "check")
+        return calls_of(aws, "LockSnapshot") and check["began_at"] > f"{began:%FT%T}" and "Ok" in check["outcome"]
 
     aws.before_each_call.append(observe)
     subjects = stack.until(180, is_done)
-    assert is_done(subjects) and "Ok" in latest(aws, "check")["outcome"], calls[-1]
+    assert is_done(subjects), calls[-1]
     assert critical(subjects + stack.until(45)) == [] and stack.text.startswith("OK"), calls[-1]
     return calls
 

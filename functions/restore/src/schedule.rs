@@ -26,7 +26,7 @@ use tracing::Instrument;
 use self::agenda::{Agenda, Entry, TAKEN_MAX, Turn};
 use self::found::Found;
 pub use self::found::find_clusters;
-use self::visit::{Checked, Visit};
+use self::jobs::{Checked, Visit};
 use crate::apply;
 use crate::context::{Context, WATCHED_FOR};
 use crate::locks::KnownLocks;

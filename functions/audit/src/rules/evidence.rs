@@ -14,7 +14,7 @@ use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Sent, Statu
 use crate::model::Subject;
 use crate::model::cause::FindingKey;
 use crate::model::finding::Finding;
-use crate::model::source::Source::{Checks, Nodes};
+use crate::model::source::Source::{Checks, Nodes, Volumes};
 use crate::rules::verdict::Verdict;
 use crate::track::Context;
 
@@ -165,7 +165,7 @@ fn came_back_at(context: &Context, cluster: &AuditedCluster) -> Option<Timestamp
     let recorded = cluster.restores.done().filter_map(|restore| restore.done_at()).max();
     let by_volumes = cluster.etcd.restored_at().filter(|_| cluster.is_running());
     let is_gone = matches!(cluster.health.state(), ClusterState::Lost | ClusterState::Deleted(_))
-        && context.sources.has_all(&Some(cluster.name.clone()), &[Nodes]);
+        && context.sources.has_all(&Some(cluster.name.clone()), &[Volumes, Nodes]);
     let store = cluster.state_store.backup_store(&MAIN.into()).filter(|_| is_gone);
     let by_kops = store.and_then(|store| store.newest_backup(now)).map(|backup| backup.at).filter(|at| *at <= now);
     recorded.max(by_volumes).max(by_kops)

@@ -3,15 +3,18 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use etcd_backup_backups::OpenBackup;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::restore::{Action, DailyRun, Event, Job, Outcome, Problem, WEEK};
+use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::restore::{Action, DailyRun, Event, Job, Outcome, Plan, Problem, WEEK};
+use etcd_backup_records::Remembered;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::timeout;
 
 use super::due::REVIEWED_EVERY;
-use super::visit::{Checked, Visit};
+use super::found::Found;
 use crate::context::Context;
-use crate::locks::{self, DELETION_LOCKED_UNTIL, Locked};
+use crate::locks::{self, DELETION_LOCKED_UNTIL, KnownLocks, Locked};
 use crate::{apply, clean_up, plan, watch};
 
 /// The daily check opens its backup again if that is older than this, because its KMS key may be gone.
@@ -22,6 +25,26 @@ const CHECK_RETRIED_FOR: SignedDuration = SignedDuration::from_mins(5);
 const HELD_BYTES_MAX: u64 = 1 << 30;
 /// How often a job's progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+/// The cluster that the jobs work on.
+pub struct Visit<'a> {
+    pub context: Context<'a>,
+    pub cluster: &'a ClusterName,
+    /// `None` if EC2 no longer has the cluster.
+    pub found: Option<&'a Found>,
+    /// It follows the visit's own writes.
+    pub remembered: Remembered,
+    pub locks: &'a mut KnownLocks,
+    /// Whether no other visit is due, so that a drill can follow at once.
+    pub is_last: bool,
+    pub checked: &'a mut Option<Checked>,
+}
+
+/// What a check has found, for the drill that follows it.
+pub struct Checked {
+    pub plan: Plan,
+    pub backup: Option<OpenBackup>,
+}
 
 /// For how long a job may transfer no byte of a backup. Each limit has room for both sources to give no answer.
 fn limit(job: Job) -> SignedDuration {

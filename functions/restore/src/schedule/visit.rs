@@ -1,42 +1,22 @@
 //! The schedule's work on one cluster: the jobs that are due, and the review of its check.
 
-use etcd_backup_backups::{OpenBackup, state_store};
+use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::{Cluster, Volume};
-use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{Check, DailyRun, Job, Plan, Problem, Record};
+use etcd_backup_core::ids::MAIN;
+use etcd_backup_core::restore::{Check, DailyRun, Job, Problem, Record};
 use etcd_backup_records::{Remembered, daily_run_key};
 use jiff::{SignedDuration, Timestamp};
 
-use super::found::{Found, unknown_restore_started_at};
-use super::jobs::{self, within_limit};
+use super::found::unknown_restore_started_at;
+use super::jobs::{self, Visit, within_limit};
 use super::{due, log_failure, resume};
 use crate::context::Context;
-use crate::locks::KnownLocks;
 use crate::{keysets, others, plan};
 
 /// If the evidence hasn't come within this time, only the daily runs go on looking for it.
 const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 /// With less time than this, a visit leaves its further jobs to the next invocation.
 const JOB_SECONDS_MIN: u64 = 3 * 60;
-
-pub struct Visit<'a> {
-    pub context: Context<'a>,
-    pub cluster: &'a ClusterName,
-    /// `None` if EC2 no longer has the cluster.
-    pub found: Option<&'a Found>,
-    /// It follows the visit's own writes.
-    pub remembered: Remembered,
-    pub locks: &'a mut KnownLocks,
-    /// Whether no other visit is due, so that a drill can follow at once.
-    pub is_last: bool,
-    pub checked: &'a mut Option<Checked>,
-}
-
-/// What a check has found, for the drill that follows it.
-pub struct Checked {
-    pub plan: Plan,
-    pub backup: Option<OpenBackup>,
-}
 
 impl Visit<'_> {
     /// Runs the jobs that are due, except the drill.
