@@ -82,7 +82,7 @@ def table(aws: Aws) -> None:
 
 def morning(aws: Aws) -> None:
     """`BEFORE` is the folder with the programs of another release build."""
-    for folder in filter(None, (RELEASE, os.environ.get("BEFORE"))):
+    for folder in filter(None, (str(RELEASE), os.environ.get("BEFORE"))):
         aws.reset()
         with programs_in(Path(folder).absolute()):
             _morning(aws)

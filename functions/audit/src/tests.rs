@@ -172,7 +172,7 @@ fn snapshot(volume: &Volume, schedule: &str, started: Timestamp) -> Snapshot {
         started,
         size_gib: 20,
         encryption: None,
-        tags: tags.into(),
+        tags,
     }
 }
 

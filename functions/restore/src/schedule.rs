@@ -132,7 +132,12 @@ async fn visit_all(
                 None if !unknown.contains(&cluster) => Some(known.remove(cluster).unwrap_or_default()),
                 loaded => loaded,
             };
-            let Some(remembered) = remembered.filter(|_| may_begin) else { continue };
+            let Some(remembered) = remembered else { continue };
+            if !may_begin {
+                // It gets its place in the queue back.
+                entries.extend([entry((cluster, &remembered))]);
+                continue;
+            }
             let is_last = number == turns.len() && number < TAKEN_MAX;
             let mut visit =
                 Visit { context, cluster, found: existing.get(cluster), remembered, locks, is_last, checked };

@@ -15,7 +15,7 @@ use crate::model::Subject;
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum OfAccount {
-    Notes(Notes),
+    Notes(Box<Notes>),
     Format1(format_1::Alerts),
 }
 
@@ -39,7 +39,7 @@ impl Memory {
                 let stored = all.into_iter().map(|(subject, notes)| (subject, (notes, String::new()))).collect();
                 memory = Self { stored, initial, is_converted: true, is_garbled: false };
             }
-            Some(OfAccount::Notes(notes)) => memory.stored.entry(None).or_default().0 = notes,
+            Some(OfAccount::Notes(notes)) => memory.stored.entry(None).or_default().0 = *notes,
             None => memory.is_garbled = !version.is_empty(),
         }
         memory.stored.entry(None).or_default().1 = version;

@@ -18,7 +18,7 @@ const HOW_TO_CONFIRM: &str = "Copy the link in the e-mail from AWS, don't click 
     subscription\" in the SNS console.";
 
 pub fn rules() -> Vec<Rule> {
-    vec![Rule::of_account(Kind::SubscriberMissing, &[], subscriber_missing).to_clear(&[Channel])]
+    vec![Rule::of_account(Kind::SubscriberMissing, &[], subscriber_missing).cleared_with(&[Channel])]
 }
 
 fn subscriber_missing(context: &Context) -> Option<Finding> {

@@ -18,7 +18,7 @@ use crate::track::Context;
 pub fn rules() -> Vec<Rule> {
     vec![
         // Only snapshots show that a policy which DLM has stopped works again.
-        Rule::of_account(Kind::PolicyMissing, &[Dlm], policy_missing).to_clear(EC2),
+        Rule::of_account(Kind::PolicyMissing, &[Dlm], policy_missing).cleared_with(EC2),
         Rule::of_account(Kind::PolicyUnmanaged, &[Dlm, Volumes, Snapshots], policy_unmanaged)
             .owning(|key| matches!(key.cause, Some(Cause::Policy(_) | Cause::Consent(_)))),
         Rule::of_account(Kind::PolicyUnmanaged, &[Dlm], age_too_short),

@@ -24,7 +24,7 @@ pub fn rules() -> Vec<Rule> {
         Rule::of_account(Kind::ReplicaStale, &[], replica_misnamed),
         Rule::of_cluster(Kind::ReplicaStale, &[Volumes], replica_behind)
             .or_kind(Kind::ReplicaIncomplete)
-            .to_clear(&[StateStore]),
+            .cleared_with(&[StateStore]),
     ]
 }
 

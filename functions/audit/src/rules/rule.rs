@@ -110,7 +110,7 @@ impl Rule {
     }
 
     /// What it needs to say that a fault is gone, beside what it needs to fire.
-    pub fn to_clear(mut self, sources: &[Source]) -> Self {
+    pub fn cleared_with(mut self, sources: &[Source]) -> Self {
         self.to_clear.extend(sources);
         self
     }

@@ -29,7 +29,7 @@ const TAGGED_MAX: usize = 1_000;
 
 pub fn rules() -> Vec<Rule> {
     vec![
-        Rule::of_all(Kind::SnapshotTagWrong, EC2, snapshot_tag_wrong).to_clear(&[Dlm]).hidden_if(has_effect),
+        Rule::of_all(Kind::SnapshotTagWrong, EC2, snapshot_tag_wrong).cleared_with(&[Dlm]).hidden_if(has_effect),
         Rule::of_cluster(Kind::SnapshotTagWrong, EC2, snapshots_disowned),
     ]
 }

@@ -20,7 +20,7 @@ pub fn rules() -> Vec<Rule> {
         let causes = [Some(Cause::Blind(watched.clone())), cause_of_warning(&watched)];
         Rule::of_account(kind, &[], move |context| blind(context, &None, source).or_else(|| refused(context, &watched)))
             .owning(move |key| causes.contains(&key.cause))
-            .to_clear(&[source])
+            .cleared_with(&[source])
     });
     let of_clusters = [
         Rule::of_cluster(Kind::NotRestorable, &[], |context, cluster| {
@@ -32,7 +32,7 @@ pub fn rules() -> Vec<Rule> {
             blind(context, &Some(cluster.name.clone()), StateStore).or_else(|| state_store_refused(context, cluster))
         })
         .owning(|key| matches!(key.cause, Some(Cause::Blind(_) | Cause::Call(..))))
-        .to_clear(&[StateStore, Spec])
+        .cleared_with(&[StateStore, Spec])
         .hidden_if(is_unread_since),
     ];
     Vec::from_iter(chain!(of_account, of_clusters))

@@ -16,7 +16,7 @@ const CLUSTERS_MAX: usize = 500;
 pub fn rules() -> Vec<Rule> {
     vec![
         Rule::of_account(Kind::ClusterMissing, &[Volumes, Snapshots, Groups], cluster_missing),
-        Rule::of_account(Kind::TooManyClusters, &[], too_many_clusters).to_clear(&[Volumes, Groups]),
+        Rule::of_account(Kind::TooManyClusters, &[], too_many_clusters).cleared_with(&[Volumes, Groups]),
         Rule::of_cluster(Kind::NotRestorable, &[Records], accepted_unreadable)
             .owning(|key| key.cause == Some(Cause::Unreadable)),
     ]

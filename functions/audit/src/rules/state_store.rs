@@ -21,21 +21,21 @@ pub fn rules() -> Vec<Rule> {
         Rule::of_cluster(Kind::StateStoreUnsafe, &[], nodes_cannot_boot)
             .or_kind(Kind::NotRestorable)
             .owning(|key| key.place.is_none() && matches!(key.cause, Some(Cause::Files(_) | Cause::NoBucket)))
-            .to_clear(&[StateStore, Keys])
+            .cleared_with(&[StateStore, Keys])
             .hidden_if(|open| open.cluster.deletion().is_some()),
         Rule::of_cluster(Kind::StateStoreUnsafe, &[Records], keysets_missing)
             .owning(|key| matches!(key.cause, Some(Cause::Keyset(_))))
-            .to_clear(&[StateStore, Keys])
+            .cleared_with(&[StateStore, Keys])
             .hidden_if(|open| open.cluster.state_store.check_boot().is_err()),
         Rule::of_cluster(Kind::StateStoreUnsafe, &[], backup_stores_unsafe)
             .owning(|key| key.place.is_some())
-            .to_clear(&[StateStore, Spec, Volumes])
+            .cleared_with(&[StateStore, Spec, Volumes])
             .hidden_if(|open| open.cluster.health.lacks_data()),
         Rule::of_all(Kind::StateStoreUnsafe, &[], bucket_unversioned)
             .owning(|key| !key.is_critical() && matches!(key.cause, Some(Cause::Bucket(_))))
-            .to_clear(&[Versioning, StateStore]),
+            .cleared_with(&[Versioning, StateStore]),
         Rule::of_cluster(Kind::BackupsStopped, &[Volumes], backups_stopped)
-            .to_clear(&[StateStore, Spec])
+            .cleared_with(&[StateStore, Spec])
             .hidden_if(has_no_new_backup)
             .until_cluster_is_back(),
     ]

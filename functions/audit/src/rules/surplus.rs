@@ -22,7 +22,7 @@ pub fn rules() -> Vec<Rule> {
             .owning(|key| matches!(key.cause, Some(Cause::Surplus(_)))),
         Rule::after_others(Kind::RetentionWrong, EC2, orphans_pile_up)
             .owning(|key| key.cause == Some(Cause::Orphans))
-            .to_clear(&[Dlm]),
+            .cleared_with(&[Dlm]),
     ]
 }
 

@@ -32,7 +32,7 @@ pub fn rules() -> Vec<Rule> {
         Rule::of_all(Kind::VolumeTagWrong, &[Volumes], root_volumes_with_too_many_tags),
         Rule::of_cluster(Kind::VolumeTagWrong, &[Volumes], volume_untagged)
             .owning(|key| key.cause == Some(Cause::EtcdTag))
-            .to_clear(&[Nodes]),
+            .cleared_with(&[Nodes]),
         Rule::of_cluster(Kind::VolumeTagWrong, EC2, volume_unexplained)
             .owning(|key| key.cause.is_none())
             .until_cluster_is_back(),

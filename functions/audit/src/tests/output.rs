@@ -59,7 +59,7 @@ fn the_text_names_what_is_no_finding() {
     account.snapshots.push(snapshot(&account.volumes[0], "Renamed", time("01T06:00")));
     account.snapshots.push(snapshot(&account.volumes[0], "Renamed", time("02T06:00")));
     let mut by_hand = snapshot(&old, SCHEDULE_NAME, time("02T06:00"));
-    by_hand.tags = old.tags.clone().into();
+    by_hand.tags = old.tags.clone();
     account.snapshots.push(by_hand);
     let audit = audit(&account, NOW);
     assert_eq!((audit.orphaned_snapshots.count, audit.orphaned_snapshots.gib), (3, 60));

@@ -60,7 +60,7 @@ impl Ext4<'_> {
         if magic != MAGIC || found_depth != depth || end > node.len() {
             return Err(damaged(inode, "one of its blocks has a wrong header"));
         }
-        for entry in node[ENTRY_BYTES..end].chunks_exact(ENTRY_BYTES) {
+        for entry in node[ENTRY_BYTES..end].as_chunks::<ENTRY_BYTES>().0 {
             if depth == 0 {
                 self.read_extent(inode, entry, extents)?;
                 continue;

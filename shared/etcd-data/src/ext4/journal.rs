@@ -11,7 +11,7 @@ use super::crc32c;
 use super::extents::Extents;
 use super::volume::Volume;
 use crate::ReadError;
-use crate::bytes::{be16, be32, be64};
+use crate::bytes::{be16, be32};
 
 /// More blocks would take more than 32 MiB of memory. The journals of etcd volumes have a few hundred.
 const NEWER_BLOCKS_MAX: usize = 8 * 1024;
@@ -190,9 +190,9 @@ impl<'a> Journal<'a> {
         let end = be32(block, 12) as usize;
         let list = block.get(16..end).ok_or_else(|| damaged("a list of revoked blocks is too long"))?;
         if self.is_64bit {
-            to.revoked.extend(list.chunks_exact(8).map(|block| be64(block, 0)));
+            to.revoked.extend(list.as_chunks().0.iter().map(|block| u64::from_be_bytes(*block)));
         } else {
-            to.revoked.extend(list.chunks_exact(4).map(|block| u64::from(be32(block, 0))));
+            to.revoked.extend(list.as_chunks().0.iter().map(|block| u64::from(u32::from_be_bytes(*block))));
         }
         if to.revoked.len() > REVOKED_MAX {
             return Err(damaged("it revokes too many blocks"));
