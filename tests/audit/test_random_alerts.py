@@ -14,11 +14,12 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from itertools import count
 
 import pytest
 
 from harness.fleet import Cluster
-from harness.images import put_on, replaced_image
+from harness.images import put_on, replaced_image, with_other_uid
 from harness.invariants import invoke_offered
 from harness.restore_helpers import apply, plan, refusal
 from harness.stack import STORE, Stack, metric
@@ -108,7 +109,7 @@ def of_member(aws, cluster, member):
         )
 
 
-def of_cluster(aws, stack, cluster):
+def of_cluster(aws, stack, cluster, directory):
     s3, keys = aws.boto("s3"), cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml")
     yield Fault(
         cluster,
@@ -137,9 +138,12 @@ def of_cluster(aws, stack, cluster):
         hidden_for=timedelta(minutes=45),
     )
 
+    # Each etcd that begins anew gets another UID.
+    numbers = count(1)
+
     def empty():
         aws.advance(minutes=1)
-        put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+        put_on(aws, cluster, {"main/a": with_other_uid(replaced_image("main", "a", "a"), directory, next(numbers))})
         s3.put_object(**cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created"), Body="{}")
         cluster.back_up_by_kops(STORE)
 
@@ -167,14 +171,14 @@ def of_cluster(aws, stack, cluster):
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "3"))))
-def test_each_fault_pages_once_and_resolved_is_true(aws, seed):
+def test_each_fault_pages_once_and_resolved_is_true(aws, tmp_path, seed):
     chance, trouble = random.Random(seed), random.Random(-seed - 1)
     aws.advance(hours=1)
     stack = Stack(aws)
     large, small = stack.add_cluster(control_plane_nodes=3), stack.add_cluster("dev.mycompany.tld")
     members = [(large, "main/b"), (large, "events/a"), (small, "main/a")]
     faults = [fault for cluster, member in members for fault in of_member(aws, cluster, member)]
-    faults += [*of_cluster(aws, stack, large), *of_cluster(aws, stack, small)]
+    faults += [*of_cluster(aws, stack, large, tmp_path), *of_cluster(aws, stack, small, tmp_path)]
     assert stack.run(minutes=30) == []
     # These two warnings stand all the time. The first has the kind of a fault.
     aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Suspended"})

@@ -9,13 +9,14 @@ use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Job, Plan, Problem};
 use etcd_backup_core::shell::ShellCommand;
+use etcd_backup_core::state_store::StateStoreError;
 use jiff::Timestamp;
 
 use super::rule::{EC2, Open, Rule};
 use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
 use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::{Finding, Kind, Severity};
-use crate::model::source::Source::{Checks, Records, Snapshots, Spec, StateStore, Volumes};
+use crate::model::source::Source::{Checks, Keys, Records, Snapshots, Spec, StateStore, Volumes};
 use crate::rules::locks;
 use crate::track::Context;
 
@@ -122,11 +123,22 @@ fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Opt
         (_, Err(problem)) if awaits_first_snapshots(context, cluster, problem) => {
             (Verdict::Unknown("the first snapshots aren't due yet"), None)
         }
+        (_, Err(Problem::StateStore(error))) if is_repaired(context, cluster, error) => {
+            (Verdict::Unknown("no check has run since its state store was repaired"), None)
+        }
         (_, Err(problem)) if problem.is_protokube() => {
             (Verdict::Unknown("protokube's snapshots can't be read"), Some(run_by_protokube(cluster)))
         }
         _ => (Verdict::No, Some(refused(context, cluster, check))),
     }
+}
+
+/// Whether the audit sees itself that nodes can boot again. What it reads now outranks an earlier check.
+fn is_repaired(context: &Context, cluster: &AuditedCluster, error: &StateStoreError) -> bool {
+    use StateStoreError::{Empty, NoBucket, NoPrivateKeys, Several};
+    matches!(error, Empty(_) | NoBucket(_) | NoPrivateKeys(_) | Several(_))
+        && context.sources.has_all(&Some(cluster.name.clone()), &[StateStore, Keys])
+        && cluster.state_store.check_boot().is_ok()
 }
 
 /// The check has shown that a restore would fail.
