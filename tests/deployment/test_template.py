@@ -245,7 +245,9 @@ def test_functions_need_exactly_their_permissions(aws, functions):
     aws.advance(hours=2)  # the audit doesn't look at the state store of a new cluster
     cluster.lose_volumes(cluster.members[0])
     assert functions["audit"].invoke(schedule)["alerted"]
-    assert [functions["audit"].invoke({"alert": "changes"})["alerted"] for _ in range(2)] == [False, True]
+    assert not functions["audit"].invoke({"alert": "changes"})["alerted"]
+    aws.advance(minutes=15)
+    assert functions["audit"].invoke({"alert": "changes"})["alerted"]
     expired = {"cluster": {"S": "gone.mycompany.tld/check"}}
     aws.boto("dynamodb").put_item(TableName=functions["restore"].settings["RESTORES_TABLE"], Item=expired)
     functions["restore"].invoke(schedule)
@@ -538,6 +540,7 @@ def test_an_alarm_tells_the_topic_of_each_new_critical_finding(aws, release):
     assert "CRITICAL  policy_missing" in run_commands(aws, description, "etcd-backup ")
     for _ in range(3):
         aws.invoke("audit", {"alert": "changes"})
+        aws.advance(minutes=15)
     assert alarm["Namespace"] == "EtcdBackup" and "Dimensions" not in alarm
     assert [value > alarm["Threshold"] for value in metric(aws, alarm["MetricName"])] == [False, True, False]
 

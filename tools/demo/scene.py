@@ -70,16 +70,23 @@ class Scene(Aws):
         while self.now < end:
             step = min(end - self.now, DAY)
             audits = ((self.now - datetime.min) % AUDIT_INTERVAL + step) // AUDIT_INTERVAL
-            self.advance(seconds=step.total_seconds())
-            if self.kops.attached():
-                self.kops.back_up_by_kops(STORE, etcd=ETCD)
-            if self.has_stack:
-                self.invoke("restore", SCHEDULED_EVENT)
-                if step == DAY:
-                    self.invoke("audit", SCHEDULED_EVENT)
-                # It takes two audits to send a change.
-                for _ in range(min(audits, 2)):
-                    self.invoke("audit", {"alert": "changes"})
+            # It takes two audits to send a change, and they must be some minutes apart.
+            if self.has_stack and audits > 1:
+                self._run_schedules_after(step - AUDIT_INTERVAL, has_audit=True)
+                self._run_schedules_after(AUDIT_INTERVAL, has_audit=True, has_daily_list=step == DAY)
+            else:
+                self._run_schedules_after(step, has_audit=audits > 0)
+
+    def _run_schedules_after(self, step: timedelta, has_audit: bool, has_daily_list: bool = False) -> None:
+        self.advance(seconds=step.total_seconds())
+        if self.kops.attached():
+            self.kops.back_up_by_kops(STORE, etcd=ETCD)
+        if self.has_stack:
+            self.invoke("restore", SCHEDULED_EVENT)
+            if has_audit:
+                self.invoke("audit", {"alert": "changes"})
+            if has_daily_list:
+                self.invoke("audit", SCHEDULED_EVENT)
 
     def deploy_stack(self) -> str:
         """Returns what converge says."""

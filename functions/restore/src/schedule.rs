@@ -104,9 +104,11 @@ async fn visit_all(
             if let Some(at) = scanned_at.filter(|_| is_first) {
                 agenda.begin_anew(context.settings, at);
             }
-            agenda.note(&entries);
             if is_first {
+                agenda.advance(&entries);
                 agenda.compare(existing, Timestamp::now());
+            } else {
+                agenda.note(&entries);
             }
             if is_first || has_time(context) || checked.is_some() {
                 agenda.take(&taken, Timestamp::now())

@@ -68,6 +68,15 @@ impl Agenda {
         *self = Self { scanned_at, settings: summary(settings), clusters: BTreeMap::new() };
     }
 
+    /// Notes what the records of clusters say that weren't visited. A visit that is due stays so.
+    pub fn advance(&mut self, entries: &BTreeMap<ClusterName, Entry>) {
+        for (cluster, Entry(visit_at, drill_at, summary)) in entries.clone() {
+            let entry = self.clusters.entry(cluster).or_insert(Entry(None, None, summary));
+            (entry.0, entry.1) = (entry.0.into_iter().chain(visit_at).min(), drill_at);
+        }
+    }
+
+    /// Notes what is due after visits.
     pub fn note(&mut self, entries: &BTreeMap<ClusterName, Entry>) {
         self.clusters.extend(entries.clone());
     }

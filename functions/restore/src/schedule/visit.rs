@@ -19,12 +19,17 @@ const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 const JOB_SECONDS_MIN: u64 = 3 * 60;
 
 impl Visit<'_> {
-    /// Runs the jobs that are due, except the drill.
+    /// Announces a restore that the stack doesn't know, and runs the jobs. After an error, the visit stays due.
     pub async fn make(&mut self) -> Result<(), Problem> {
+        let volumes = self.found.map_or(&[][..], |found| &found.volumes);
+        let announced = others::announce(self.context, self.cluster, volumes).await;
+        self.run_jobs().await.and(announced)
+    }
+
+    /// Runs the jobs that are due, except the drill.
+    async fn run_jobs(&mut self) -> Result<(), Problem> {
         let (context, cluster, now) = (self.context, self.cluster, Timestamp::now());
-        if let Some(found) = self.found {
-            log_failure(others::announce(context, cluster, &found.volumes).await);
-        } else if due::expire_at(&self.remembered).is_some_and(|at| at < now) {
+        if self.found.is_none() && due::expire_at(&self.remembered).is_some_and(|at| at < now) {
             context.records.delete(cluster).await?;
             tracing::info!("records of a deleted cluster expired");
             self.remembered = Remembered::default();
