@@ -75,7 +75,7 @@ pub fn clusters<'a>(
     clusters
 }
 
-/// The volumes of each member of a cluster: those for which [`owner`] names it. This is the one definition of that.
+/// The volumes of each member of a cluster: those for which [`tags::owner`] names it. This is the one definition of that.
 ///
 /// They include volumes that control-plane nodes don't find, because a restore has untagged them or a tag is missing.
 /// etcd may still run on those. [`Cluster::volumes`] only has the ones with an etcd tag.
