@@ -721,7 +721,7 @@ Resources:
               Action: s3:ListBucket
               Resource: !Sub arn:${AWS::Partition}:s3:::*
               # Without the private keys, new control-plane nodes can't boot. The function only lists their names.
-              Condition: {StringLike: {s3:prefix: ['*/backups/etcd/*', '*/cluster-completed.spec', '*/pki/private/*']}}
+              Condition: {StringLike: {s3:prefix: ['*/backups/etcd/*', '*/cluster-completed.spec', '*/pki/private/*', '*/secrets/encryptionconfig']}}
             - !Ref AWS::NoValue
           - !If
             - HasStateStore

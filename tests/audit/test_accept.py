@@ -632,3 +632,12 @@ def test_a_refusal_that_lasts_reads_at_most_one_backup_an_hour(aws, stack, clust
     aws.calls.clear()
     stack.run(only=("restore",), hours=5)
     assert reads(aws) <= 5
+
+
+def test_the_earlier_data_stays_as_long_as_the_policy_says(aws, stack, cluster):
+    stack.run(hours=2)
+    [policy] = aws.policies.values()
+    policy.details["Schedules"][0]["RetainRule"] = {"Count": 3}
+    empty_etcd(aws, cluster)
+    cluster.back_up()
+    assert f"until about {aws.now + timedelta(days=3):%F}" in ask(aws, cluster, "accept")["summary"]

@@ -382,6 +382,9 @@ def test_members_that_etcd_has_removed_are_no_quorum(aws, are_attached):
     cluster.lose_volumes("main/a")
     assert stack.run(minutes=30) == [f"CRITICAL: etcd is down, volumes lost for {NAME}"]
     assert "Restore the cluster" in stack.text
+    planned = ask(aws, cluster, "plan")
+    assert planned["cluster_state"] == "no_quorum" and "audit first" not in planned["text"]
+    assert ask(aws, cluster, "status", restore_id=planned["restore_id"])["cluster_state"] == "no_quorum"
 
 
 def test_stopped_nodes_that_cannot_be_read_do_not_count_as_running(aws):

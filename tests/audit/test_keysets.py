@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from harness.cases import cases
 from harness.images import put_on, replaced_image
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import apply, ask, calls_of, changes, plan
@@ -96,6 +97,70 @@ def test_a_failed_read_resolves_nothing(aws, call):
     stack, _ = without_ca(aws)
     down(aws, *call)
     assert RESOLVED not in stack.run(minutes=45, only=("audit",))
+
+
+@pytest.mark.parametrize(("has_others", "end"), cases([(True, "back")], [(True, "accept"), (False, "back")]))
+def test_another_key_in_the_place_of_a_missing_one_resolves_nothing(aws, has_others, end):
+    if has_others:
+        stack, cluster = without_ca(aws)
+        assert "Don't run kops" in stack.text
+    else:
+        stack = Stack(aws)
+        cluster = stack.add_cluster()
+        stack.run(minutes=15)
+        delete(aws, cluster, CA)
+        assert stack.run(minutes=30) == [CRITICAL]
+    write(aws, cluster, CA, b"another key")
+    assert {*stack.run(minutes=45)} <= {CRITICAL} and "another key" in stack.text
+    assert "held_because" in plan(aws, cluster)
+    if end == "back":
+        write(aws, cluster, CA)
+    else:
+        assert aws.command("accept", NAME, "--yes").returncode == 0
+    assert stack.run(minutes=30) == [RESOLVED]
+    write(aws, cluster, CA, b"rotated")
+    assert stack.run(minutes=30) == []
+
+
+@pytest.mark.slow
+def test_accepting_a_rebuild_accepts_its_keys(aws):
+    stack, cluster = without_ca(aws)
+    stack.delete(cluster)
+    stack.create(cluster)
+    write(aws, cluster, "service-account/keyset.yaml", b"new secret")
+    stack.run(minutes=45)
+    assert "kubernetes-ca" in ask(aws, cluster, "accept")["summary"]
+    assert aws.command("accept", NAME, "--yes").returncode == 0
+    assert stack.run(minutes=45) == [] and stack.text.startswith("OK")
+
+
+def test_only_the_file_that_kops_reads_is_a_keyset(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    for path in ("kubernetes-ca/6543.key", "unused/6544.key"):
+        write(aws, cluster, path)
+    assert stack.run(minutes=15) == []
+    delete(aws, cluster, CA)
+    assert stack.run(minutes=30) == [CRITICAL] and "kubernetes-ca" in stack.text and "unused" not in stack.text
+
+
+def test_the_encryption_config_counts_like_a_keyset(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    s3, file = aws.boto("s3"), cluster.file_in(STORE, "secrets/encryptionconfig")
+    s3.put_object(**file, Body=b"secret")
+    cluster.write_spec(STORE, more={"encryptionConfig": True})
+    assert stack.run(minutes=15) == []
+    s3.delete_object(**file)
+    assert stack.run(minutes=30) == [CRITICAL] and "secrets/encryptionconfig" in stack.text
+    assert "held_because" in plan(aws, cluster) and ask(aws, cluster, "accept")["outcome"] == "unchanged"
+    denial = down(aws, "s3", "ListObjectsV2", "AccessDenied", 403)
+    denial.parameters = {"Prefix": file["Key"]}
+    assert "held_because" not in plan(aws, cluster) and stack.run(minutes=30, only=("audit",))[:1] != [RESOLVED]
+    denial.count = 0
+    s3.put_object(**file, Body=b"secret")
+    assert stack.run(minutes=30)[-1] == RESOLVED
+    assert not [call for call in aws.calls if call.parameters.get("Key") == file["Key"]]
 
 
 def test_a_marker_is_no_key(aws):

@@ -173,11 +173,18 @@ class Rebuilds:
         """Sometimes the first attempt is discarded."""
         for _ in range(self.random.choice([1, 2])):
             self.stack.delete(self.cluster)
+            self.aws.cannot_boot.clear()
             self.made_at.append(self.aws.now)
             self.stack.create(self.cluster)
             self.aws.advance(hours=self.random.choice([1, 24]))
         assert self.aws.plan_and_restore({"cluster": self.cluster.name, "backup": self.backup})["stage"] == "done"
         self.wait()
+
+    def fail_to_boot(self):
+        """The new node gets no keys, and the cluster is rebuilt days later."""
+        self.aws.cannot_boot.add(self.cluster.name)
+        self.roll()
+        self.rebuild()
 
     def sync_keys(self):
         self.aws.boto("s3").put_object(**self.cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml"), Body="1")
@@ -214,11 +221,13 @@ FAULTS = [("s3", "ListObjectsV2"), ("s3", "GetObject"), ("ec2", "DeleteSnapshot"
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SCENARIOS", "2"))))
 def test_the_last_keys_of_a_backup_are_never_deleted(aws, seed):
     life = Rebuilds(aws, seed)
-    actions = [life.wait, life.roll, life.rebuild, life.sync_keys, life.lock_a_backup]
+    actions = [life.wait, life.roll, life.rebuild, life.fail_to_boot, life.sync_keys, life.lock_a_backup]
     for action in [life.rebuild, *life.random.choices(actions, k=6), life.roll]:
         print(aws.now, action.__name__)
         action()
         life.delete([None, None, None, *FAULTS, ("ebs", "ListSnapshotBlocks"), ("dynamodb", "GetItem")])
+    # The clean-up leaves the snapshots from before the last new keys.
+    life.roll()
     aws.advance(days=5)
     life.delete([None])
     assert calls_of(aws, "DeleteSnapshot")

@@ -82,20 +82,20 @@ def test_the_readmes_event_restores_in_the_playground(tmp_path, has_jq):
         export AWS_PROFILE=my-profile AWS_ENDPOINT_URL=http://127.0.0.1:1
         {invoke}
         deploy-stack
-        {invoke}
+        {invoke}; echo "held: $?"
         shown=$(lose-volumes | grep 'aws lambda invoke')
-        {invoke if has_jq else 'eval "$shown"'}
+        {invoke if has_jq else 'eval "$shown"'}; echo "restored: $?"
         etcd-backup audit | head -1
-        {invoke.replace("mycompany", "mycompnay")}
+        {invoke.replace("mycompany", "mycompnay")}; echo "refused: $?"
         {invoke.replace("--payload", "--endpoint-url https://lambda.eu-west-2.amazonaws.com --payload")}
         aws ec2 describe-volumes || echo "aws: $?"
     """
     printed = " ".join(run("playground.py", typed, PATH=os.pathsep.join(folders)).split())
     parts = [
         "Function not found.*deploy-stack",
-        "The restore has not begun",
-        "is done.*etcd was healthy.*OK: 1 cluster",
-        "FunctionError.*Did you mean",
+        "The restore has not begun.*held: 1",
+        "is done.*etcd was healthy.*restored: 0.*OK: 1 cluster",
+        "FunctionError.*Did you mean.*refused: 1",
         "unrecognized arguments: --endpoint-url",
         "has no aws.*aws: 1",
     ]

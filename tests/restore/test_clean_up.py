@@ -87,7 +87,19 @@ def test_expired_snapshots_of_a_replaced_root_volume_go_and_those_of_etcd_stay(a
     assert snapshots_of(aws, root) == [] and {*lost} <= {*aws.ec2.snapshots}
 
 
+def change_key(aws, cluster, why):
+    s3, key = aws.boto("s3"), cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml")
+    if why != "rotated key":
+        s3.delete_object(**key)
+        aws.invoke("restore", {"cluster": cluster.name, "action": "check"})
+    if why != "missing key":
+        s3.put_object(**key, Body=b"another key")
+    if why == "accepted key":
+        assert aws.command("accept", cluster.name, "--yes").returncode == 0
+
+
 KEPT = ["locked", "lost", "emptied", "switched off", "not adopted", "a pod's disk", "another name"]
+KEPT += ["rotated key", "missing key", "replaced key", "accepted key", "restored"]
 
 
 @pytest.mark.parametrize("why", cases(KEPT[:2], KEPT[2:]))
@@ -107,13 +119,18 @@ def test_what_must_stay(aws, why):
         cluster.lose_volumes()
     elif why == "emptied":
         put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
+    elif why == "restored":
+        cluster.back_up_by_kops(STORE)
+        assert apply(aws, plan(aws, cluster))["stage"] == "done"
+    elif why.endswith("key"):
+        change_key(aws, cluster, why)
     elif why == "not adopted":
         next(iter(aws.policies.values())).tags.clear()
         assert (
             "begin to delete its snapshots of control-plane root" in aws.invoke("converge", {"action": "plan"})["text"]
         )
     stack.run(minutes=30, only=("restore",))
-    assert len(snapshots_of(aws, root)) == 2 and not calls_of(aws, "DeleteSnapshot")
+    assert len(snapshots_of(aws, root)) == 2 and (why == "restored" or not calls_of(aws, "DeleteSnapshot"))
 
 
 @pytest.mark.slow
@@ -209,8 +226,10 @@ def test_the_keys_of_a_cluster_that_was_deleted_and_created_again_stay(aws, then
         aws.boto("ec2").lock_snapshot(SnapshotId=backup, LockMode="governance", LockDuration=90)
         aws.settings["STATE_STORE"] = "none"
         assert aws.command("backup", cluster.name).returncode == 0
-    options = ["--backup", backup] if then == "restore" else []
-    assert aws.command(then, cluster.name, *options, "--yes").returncode == 0
+        assert aws.command("accept", cluster.name, "--yes").returncode == 0
+    else:
+        assert apply(aws, plan(aws, cluster, backup=backup))["stage"] == "done"
     aws.advance(days=6)
     stack.run(minutes=15, only=("restore",))
+    assert aws.command("prune", cluster.name, "--yes", "--state", STORE).returncode == 0
     assert len(snapshots_of(aws, root)) == 1

@@ -34,7 +34,7 @@ def rebuilt_and_restored(aws, meanwhile=lambda stack, cluster: None, **options):
     stack.delete(cluster)
     stack.create(cluster)
     meanwhile(stack, cluster)
-    assert aws.command("restore", NAME, "--backup", backup, "--yes").returncode == 0
+    assert aws.plan_and_restore({"cluster": NAME, "backup": backup})["stage"] == "done"
     aws.advance(days=7)
     return cluster, disks
 
@@ -63,16 +63,39 @@ def prune(aws, *options):
 
 @pytest.mark.parametrize("failing", cases(["keys"], ["all"]))
 def test_a_failure_of_s3_holds_the_clean_up_until_it_ends(aws, failing):
-    cluster, [root] = rebuilt_and_restored(aws)
-    delete_old_backups(aws, cluster)
+    cluster, _ = rebuilt_and_restored(aws)
+    [root] = disks_of(aws, cluster)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(days=4)
     fault = fail_keys(aws, cluster) if failing == "keys" else down(aws, "s3", "*", "ServiceUnavailable", 503)
     aws.invoke("restore", SCHEDULED_EVENT)
-    assert len(snapshots_of(aws, root)) == 2
+    assert len(snapshots_of(aws, root)) == 3
     assert "the clean-up is held: s3:ListBucket" in report(aws)
     fault.count = 0
     aws.advance(minutes=15)
     aws.invoke("restore", SCHEDULED_EVENT)
-    assert len(snapshots_of(aws, root)) == 1
+    assert snapshots_of(aws, root) == []
+
+
+def test_the_keys_stay_if_the_last_node_could_not_boot(aws):
+    stack = Stack(aws, RETAIN_COUNT="3", HOURLY_RETAIN_COUNT="0", SNAPSHOT_LOCK="none")
+    cluster = stack.add_cluster()
+    [root] = disks_of(aws, cluster)
+    aws.advance(days=3)
+    stack.run(minutes=15)
+    aws.cannot_boot.add(NAME)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(days=1)
+    with_keys = snapshots_of(aws, root)
+    stack.delete(cluster)
+    aws.cannot_boot.clear()
+    stack.create(cluster)
+    aws.advance(days=5)
+    assert aws.command("accept", NAME, "--yes").returncode == 0
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert snapshots_of(aws, root) == with_keys
+    prune(aws)
+    assert snapshots_of(aws, root) == with_keys[-1:]
 
 
 @pytest.mark.slow
@@ -97,7 +120,7 @@ def test_keys_stay_with_their_data(aws, why):
 
     _, [root] = rebuilt_and_restored(aws, meanwhile)
     last = snapshots_of(aws, root)[-1]
-    aws.invoke("restore", SCHEDULED_EVENT)
+    prune(aws)
     assert snapshots_of(aws, root) == [last]
 
 
@@ -107,7 +130,7 @@ def test_each_disk_of_the_node_stays(aws, has_backups):
     cluster, disks = rebuilt_and_restored(aws, has_second_disk=True)
     if not has_backups:
         delete_old_backups(aws, cluster)
-    aws.invoke("restore", SCHEDULED_EVENT)
+    prune(aws)
     assert [len(snapshots_of(aws, disk)) for disk in disks] == [1, 1]
 
 
@@ -131,7 +154,9 @@ def test_the_snapshots_of_a_renamed_schedule_stay_for_prune(aws):
 @pytest.mark.slow
 @pytest.mark.parametrize(("record", "options"), [("alerts", []), ("accepted", []), ("accepted", ["--older-than=1d"])])
 def test_nothing_is_deleted_while_a_record_is_garbled(aws, record, options):
-    rebuilt_and_restored(aws)
+    cluster, _ = rebuilt_and_restored(aws)
+    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
+    aws.advance(days=4)
     key = {"cluster": {"S": f"{NAME}/{record}"}}
     aws.boto("dynamodb").put_item(TableName="restores", Item=key | {"version": {"S": "1"}, "record": {"S": "{"}})
     assert "can't be read" in prune(aws, *options).get("errorMessage", "")

@@ -174,6 +174,7 @@ def test_a_damaged_member_only_counts_if_etcd_may_have_gone_on(aws, tmp_path, da
     aws.advance(hours=5)
     cluster.back_up()
     cluster.lose_volumes()
+    cluster.scale_groups(1)
     assert ("held_because" in plan(aws, cluster)) == is_held
 
 
@@ -226,3 +227,47 @@ def test_one_unreadable_snapshot_of_a_run_holds_nothing_up(aws):
     denial.parameters = {"SnapshotId": cluster.back_up()["main/a"]}
     cluster.lose_volumes()
     assert "held_because" not in plan(aws, cluster)
+
+
+@pytest.mark.parametrize("has_leases", cases([True], [False]))
+def test_the_survivor_of_a_lost_quorum_is_backed_up_first(aws, has_leases):
+    """Without Leases that stand still, only the first plan shows that etcd had stopped before the backup."""
+    cluster = aws.cluster(etcd_clusters=("main",))
+    if has_leases:
+        cluster.let_etcd_live()
+    cluster.back_up()
+    aws.advance(minutes=12)
+    cluster.lose_volumes("main/a", "main/b")
+    aws.advance(minutes=2)
+    run_commands(aws, held(aws)["next_steps"][0], "etcd-backup backup")
+    aws.advance(minutes=2)
+    taken = [*aws.ec2.snapshots][-1]
+    done = json.loads(aws.command("restore", NAME, "--yes", "-o", "json").stdout)
+    assert (done["stage"], done["backup"]["id"]) == ("done", taken)
+
+
+@pytest.mark.parametrize("then", cases(["apply"], ["replace the volume"]))
+def test_a_time_whose_log_is_only_on_the_volume(aws, then):
+    cluster = small_cluster(aws)
+    aws.advance(minutes=15)
+    at = f"{aws.now - timedelta(minutes=1):%FT%TZ}"
+    planned = held(aws, "--at", at, at=at)
+    if then == "apply":
+        done = aws.command("restore", NAME, "--id", planned["restore_id"], "--yes", "-o", "json")
+    else:
+        cluster.lose_volumes()
+        cluster.update_by_kops()
+        done = aws.command("restore", NAME, "--at", at, "--yes", "-o", "json")
+    text = json.loads(done.stdout)["text"]
+    assert done.returncode == 0 and "the newest one before that time" in text and "try again" not in text, done
+
+
+def test_backups_of_kops_in_a_place_that_the_functions_may_not_read(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    named = cluster.back_up()["main/a"]
+    cluster.write_spec(STORE, backup_store="s3://other/etcd")
+    assert {*stack.run(minutes=45)} == {f"WARNING: state store needs attention for {NAME}"}
+    cluster.lose_volumes()
+    assert "s3://other/etcd/main" in held(aws)["text"]
+    assert "held_because" not in plan(aws, cluster, backup=named)

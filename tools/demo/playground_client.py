@@ -10,10 +10,13 @@ signal.signal(signal.SIGINT, signal.SIG_DFL)
 line = [os.path.basename(sys.argv[0]), *sys.argv[1:]]
 if line[0] == "jq":
     # This computer has no jq, and the README's restore ends with it.
-    if line[1:-1] != ["-r", ".text // .errorMessage"]:
-        sys.exit("jq isn't installed. Without it, the playground only knows: jq -r '.text // .errorMessage' FILE")
+    is_test = line[1:-1] == ["-e", '.stage == "done" and .healthy != false']
+    if line[1:-1] != ["-r", ".text // .errorMessage"] and not is_test:
+        sys.exit("jq isn't installed. Without it, the playground only knows the two filters of the README's restore.")
     with open(line[-1]) as file:
         response = json.load(file)
+    if is_test:
+        sys.exit(response.get("stage") != "done" or response.get("healthy") is False)
     print(response.get("text", response.get("errorMessage", "null")))
     sys.exit()
 connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

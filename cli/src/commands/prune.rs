@@ -3,7 +3,6 @@
 //! It always runs here, with the person's own credentials, so that no function needs the right to delete a backup of etcd.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 
 use clap::Args;
 use etcd_backup_aws::ec2;
@@ -18,7 +17,7 @@ use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Action, Event, Status};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::ClusterState;
-use etcd_backup_core::state_store::Keys;
+use etcd_backup_core::state_store::{Keys, ListedKeys};
 use itertools::Itertools;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde_json::{Value, json};
@@ -162,7 +161,7 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
     };
     if shell.state.is_none() {
         catalog.state_store.keys = match of_stack.record("keys_written_at") {
-            Ok(Some(written_at)) => Keys::Listed { sets: BTreeSet::new(), written_at },
+            Ok(Some(written_at)) => Keys::Listed(ListedKeys { written_at, ..ListedKeys::default() }),
             Err(why) if counts => Keys::Unlisted(AwsError::permanent("asking the stack for the keys", why.to_string())),
             _ => Keys::NoStateStore,
         };

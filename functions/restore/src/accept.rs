@@ -2,15 +2,16 @@
 //!
 //! It only writes the record of the accepted cluster, or that of the keysets. It deletes no backup, and ends no lock.
 
-use etcd_backup_aws::locks;
 use etcd_backup_aws::sns::{Alert, Matter, MessageType};
+use etcd_backup_aws::{dlm, locks};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, Doubtful, Selector, Source};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::cluster::tags::RESTORE_MEMBER;
+use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::{Error, ErrorKind};
-use etcd_backup_core::format::{reported, utc};
+use etcd_backup_core::format::{reported, sanitize, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN};
 use etcd_backup_core::restore::{AcceptOutcome, Acceptance, Action, Event, Keysets, Problem};
 use etcd_backup_core::shell::Shell;
@@ -18,26 +19,22 @@ use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::MissingKeysets;
 use etcd_backup_records::Outbox;
 use itertools::Itertools;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
 use crate::context::Context;
 use crate::{keysets, plan};
 
 /// What a person can accept.
 struct Change {
-    what: What,
+    /// The record that accepts a deletion, or other data.
+    cluster: Option<Accepted>,
+    keysets: Option<MissingKeysets>,
     /// Identifies what was shown. A newer backup of the same Kubernetes cluster has the same fingerprint.
     fingerprint: String,
     /// What it is, after "has accepted".
     title: String,
     /// What the person must see before they agree.
     summary: String,
-}
-
-enum What {
-    /// With the record that accepts it.
-    Cluster(Box<Accepted>),
-    Keysets(MissingKeysets),
 }
 
 /// Shows or accepts the change of a cluster.
@@ -70,30 +67,25 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
         return Ok(Acceptance { next_event: Some(agree), ..response(AcceptOutcome::Planned, change.summary, text) });
     }
 
-    match &change.what {
-        What::Cluster(accepted) => {
-            context.watch(cluster).await;
-            context.with_retry(|| context.records.set_accepted(cluster, accepted)).await?;
-            // A restore, or another person, may have made a later choice, which stays.
-            let (_, stored) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;
-            if stored.is_none_or(|stored| stored.since != accepted.since) {
-                return Err(outdated());
-            }
+    if let Some(accepted) = &change.cluster {
+        context.watch(cluster).await;
+        context.with_retry(|| context.records.set_accepted(cluster, accepted)).await?;
+        // A restore, or another person, may have made a later choice, which stays.
+        let (_, stored) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;
+        if stored.is_none_or(|stored| stored.since != accepted.since) {
+            return Err(outdated());
         }
-        What::Keysets(MissingKeysets(missing)) => {
-            let forget = |stored: Keysets| Keysets {
-                folders: stored.folders.into_iter().filter(|folder| !missing.contains(folder)).collect(),
-                noted_at: Timestamp::now(),
-            };
-            context.with_retry(|| context.records.change_keysets(cluster, forget)).await?;
-        }
+    }
+    if let Some(missing) = &change.keysets {
+        let accept = |stored: Keysets| stored.accepting(missing, Timestamp::now());
+        context.with_retry(|| context.records.change_keysets(cluster, accept)).await?;
     }
     tracing::info!(reported_caller = context.caller_arn, fingerprint = change.fingerprint, "change accepted");
     let mut text = format!("Accepted {}.", change.title);
     if let Err(problem) = announce(context, cluster, &change).await {
         text += &format!("\nThe alert topic wasn't told of it yet: {}", problem.text(event, shell));
     }
-    if matches!(&change.what, What::Cluster(accepted) if accepted.data.is_some()) {
+    if change.cluster.is_some_and(|accepted| accepted.data.is_some()) {
         text += &match plan::check(context, &Event::new(Action::Check, cluster)).await {
             Ok((check, _)) => format!("\n{}", context.report(Action::Check).of_check(&check).text),
             Err(problem) => format!("\nIts check has failed: {}", problem.text(event, shell)),
@@ -147,23 +139,46 @@ async fn find_change(context: Context<'_>, cluster: &ClusterName) -> Result<Opti
         state if !catalog.has_volumes => Err(not_running(state, cluster, context.shell)),
         _ => {
             let expected = keysets::expected(context.records.keysets(cluster).await?, &restores, &catalog);
-            let missing = expected.missing(&catalog.state_store.keys);
-            Ok(other_data(context, &mut catalog).await?.or(missing.map(|missing| loss_of(cluster, missing))))
+            let missing = expected.missing(&catalog.state_store.keys).and_then(MissingKeysets::acceptable);
+            Ok(match (other_data(context, &mut catalog).await?, missing) {
+                (Some(change), Some(missing)) => Some(with_new_keys(change, missing)),
+                (change, missing) => change.or(missing.map(|missing| loss_of(cluster, missing))),
+            })
         }
     }
 }
 
 fn loss_of(cluster: &ClusterName, missing: MissingKeysets) -> Change {
-    let names = missing.names();
     Change {
-        fingerprint: format!("without {}", missing.0.join(",")),
-        title: format!("that {cluster} no longer has the keysets {names}"),
-        summary: format!(
-            "These keysets of {cluster} are gone from pki/private in the state store: {names}.\n\nAccepting means that \
-             the audit and restores no longer miss them. If control-plane nodes still need one, new ones can't boot."
+        fingerprint: fingerprint_of(&missing),
+        title: format!(
+            "that {cluster} no longer has its old keysets {}",
+            short_list(missing.all().map(|it| sanitize(it)), 10)
         ),
-        what: What::Keysets(missing),
+        summary: format!(
+            "{}\n\nAccepting means that the audit and restores no longer miss the old keys of {cluster}. If the cluster \
+             still needs an old key, new control-plane nodes won't work.",
+            missing.what()
+        ),
+        cluster: None,
+        keysets: Some(missing),
     }
+}
+
+/// A rebuilt cluster has keys of its own. A keyset that is still gone has nothing to do with that.
+fn with_new_keys(change: Change, missing: MissingKeysets) -> Change {
+    let Some(new) = (MissingKeysets { gone: Vec::new(), ..missing }).if_any() else { return change };
+    Change {
+        fingerprint: format!("{} {}", change.fingerprint, fingerprint_of(&new)),
+        summary: format!("{}\n\n{} The new keys are accepted too.", change.summary, new.what()),
+        keysets: Some(new),
+        ..change
+    }
+}
+
+fn fingerprint_of(missing: &MissingKeysets) -> String {
+    let replaced = missing.replaced.iter().map(|(name, etag)| format!("{name}:{etag:.8}"));
+    format!("without {}", missing.gone.iter().cloned().chain(replaced).join(","))
 }
 
 /// The deletion of a cluster with this last backup and check. `None` if it is accepted, and nothing has happened since.
@@ -182,7 +197,8 @@ fn deletion_of(
         None => "No backup of it was found.".to_owned(),
     };
     Some(Change {
-        what: What::Cluster(Accepted::deletion(Timestamp::now()).into()),
+        cluster: Some(Accepted::deletion(Timestamp::now())),
+        keysets: None,
         fingerprint: format!("deleted after {}", last.map(|backup| backup.at).or(checked_at).unwrap_or_default()),
         title: format!("the deletion of {cluster}"),
         summary: format!(
@@ -250,7 +266,7 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     };
     let title = format!("the new data of {cluster} ({})", data.contents(newest.at));
     let fingerprint = data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().join(","));
-    Ok(Some(Change { what: What::Cluster(accepted.replacing(before).into()), fingerprint, title, summary }))
+    Ok(Some(Change { cluster: Some(accepted.replacing(before)), keysets: None, fingerprint, title, summary }))
 }
 
 /// When the cluster got new volumes or a new etcd, if that was after the accepted cluster was last seen.
@@ -320,14 +336,20 @@ async fn how_long_it_stays(context: Context<'_>, catalog: &Catalog<'_>, last: &B
         None => "only as long as kops keeps its backups".to_owned(),
         // DLM only deletes the snapshots of volumes that exist.
         Some(snapshot) if !has_volume(snapshot) => "until somebody deletes its snapshots".to_owned(),
-        Some(snapshot) => {
-            let daily = context.settings.daily;
-            let retention = SignedDuration::from_hours(daily.interval_hours.into()) * daily.retain_count;
-            let end = daily.latest_run(snapshot.at) + retention;
-            format!("in DLM's snapshots until about {}", end.strftime("%F"))
-        }
+        Some(snapshot) => match end_of_retention(context, snapshot).await {
+            Some(end) => format!("in DLM's snapshots until about {}", end.strftime("%F")),
+            None => "until DLM deletes its snapshots, and it is unknown when that is".to_owned(),
+        },
     };
     format!("The earlier data stays {until}.{}", lock.unwrap_or_default())
+}
+
+/// When DLM deletes the last daily snapshot up to this one. Its policy decides that, whatever the settings are.
+async fn end_of_retention(context: Context<'_>, snapshot: &Backup) -> Option<Timestamp> {
+    let policies = dlm::policies(context.aws).await.ok()?;
+    let policy = policies.ours.first()?;
+    let run = policy.schedule(&context.settings.daily)?.latest_run(snapshot.at);
+    run.checked_add(policy.retention(SCHEDULE_NAME)?).ok()
 }
 
 /// Tells the alert topic who has accepted what. This is no finding, so it pages nobody.

@@ -1,25 +1,28 @@
 //! Deletes the expired snapshots of root volumes that are gone, because DLM never does.
 //!
-//! `prune` decides what may go. This only takes the part of it that is certainly of a control-plane node's root volume.
+//! It only handles rolling updates: the nodes that were replaced while the cluster had its present volumes and keys.
+//! Their snapshots have no key that the cluster lacks now. `prune` has a veto, and handles all others.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use etcd_backup_aws::dlm::Policy;
 use etcd_backup_aws::ec2;
 use etcd_backup_backups::prune::{self, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::backup::BackupError;
-use etcd_backup_core::cluster::Snapshot;
 use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME, OURS};
+use etcd_backup_core::cluster::{Cluster, Snapshot};
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, Event, Problem};
+use etcd_backup_core::restore::{Action, Event, Keysets, Problem};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
+use etcd_backup_core::state_store::StateStoreError;
 use jiff::Timestamp;
 
 use crate::context::Context;
+use crate::keysets;
 use crate::locks::KnownLocks;
 
 /// The EBS CSI driver adds this tag to the disk of each pod.
@@ -71,11 +74,21 @@ pub async fn root_snapshots(
         return Err(error.into());
     }
     let (leftovers, now) = (Leftovers::read(&catalog, locks.all(context.aws).await?).await?, Timestamp::now());
-    let expired = expired_roots(&leftovers, cluster, context.settings, now);
+    let mut expired = expired_roots(&leftovers, cluster, context.settings, now);
+    let created_at = Cluster::find(cluster, &catalog.volumes, []).volumes_of_main().map(|volume| volume.created).min();
+    expired.retain(|snapshot| Some(snapshot.started) > created_at);
     if expired.is_empty() {
         return Ok(());
     }
-    let (restores, ledger) = tokio::try_join!(context.records.restores(cluster), context.records.ledger(cluster))?;
+    let records = context.records;
+    let (restores, ledger, stored) =
+        tokio::try_join!(records.restores(cluster), records.ledger(cluster), records.keysets(cluster))?;
+    let keys_since = has_keys_since(&catalog, &keysets::expected(stored, &restores, &catalog))?;
+    expired.retain(|snapshot| Some(snapshot.started) > keys_since);
+    if expired.is_empty() {
+        return Ok(());
+    }
+    let expired = expired.into_iter().map(|snapshot| Resource::Snapshot(snapshot.id.clone())).collect();
     let promised = ledger.promised(now).map(|(id, _)| id.clone()).collect();
     let recorded = Recorded { has_unfinished_restore: restores.unfinished().is_some(), promised };
     let chosen = match select::pick(&mut catalog).await {
@@ -85,9 +98,8 @@ pub async fn root_snapshots(
     let request = Request { cluster: cluster.clone(), now, before: None, is_deleted: false, only: Some(expired) };
     let items = leftovers.judge(&mut catalog, &request, &recorded, chosen.as_ref()).await?;
     let items = items.map_err(|(refusal, _)| Stop::Unsafe(refusal))?;
-    if items.iter().any(|item| item.reason == PruneReason::KeysUnknown) {
-        prune::keys_written_at(&catalog).map_err(AwsError::clone)?;
-    }
+    // A download may have failed meanwhile.
+    prune::keys_written_at(&catalog).map_err(AwsError::clone)?;
     let mut outcome = Ok(());
     for item in items {
         if let (Resource::Snapshot(id), PruneReason::Orphaned) = (&item.id, item.reason) {
@@ -105,16 +117,27 @@ pub async fn root_snapshots(
     outcome
 }
 
+/// Since when the state store has its present keys. `None` without a state store.
+fn has_keys_since(catalog: &Catalog, expected: &Keysets) -> Result<Option<Timestamp>, Problem> {
+    let store = &catalog.state_store;
+    prune::keys_written_at(catalog).map_err(AwsError::clone)?;
+    store.check_boot()?;
+    if let Some(missing) = expected.missing(&store.keys) {
+        return Err(StateStoreError::KeysetsMissing(missing).into());
+    }
+    Ok(store.keys.listed().and_then(|listed| listed.changed_at.max(expected.accepted_at)))
+}
+
 /// The snapshots that the stack's schedules have taken of root volumes which are gone, and that are past their retention.
-fn expired_roots(
-    leftovers: &Leftovers,
+fn expired_roots<'a>(
+    leftovers: &'a Leftovers,
     cluster: &ClusterName,
     settings: &Settings,
     now: Timestamp,
-) -> BTreeSet<Resource> {
+) -> Vec<&'a Snapshot> {
     let Leftovers { policies, snapshots, volumes, .. } = leftovers;
     if !policies.ours.first().is_some_and(Policy::is_adopted) {
-        return BTreeSet::new();
+        return Vec::new();
     }
     // A tool may have copied a node's tags to another disk. Then an earlier snapshot may still show what that is.
     let others = snapshots.iter().filter(|one| !is_of_root_volume(one, cluster)).map(|one| &one.volume_id);
@@ -129,7 +152,7 @@ fn expired_roots(
             && !spared.contains(&one.volume_id)
             && now.duration_since(one.started) > retention
     });
-    expired.map(|(snapshot, _)| Resource::Snapshot(snapshot.id.clone())).collect()
+    expired.map(|(snapshot, _)| snapshot).collect()
 }
 
 /// Whether a snapshot has the tags that kops gives to the root volume of a control-plane node, and none of another disk.

@@ -168,6 +168,7 @@ pub fn situation<'a>(event: &'a Event, settings: &'a Settings, inventory: Invent
         inventory,
         snapshotted_volumes: Vec::new(),
         written: Vec::new(),
+        earlier_plans: Vec::new(),
         restores: Default::default(),
         backups: Backups::default(),
         source: DataSource::Backup(backup, Box::new(data)),

@@ -4,7 +4,7 @@ use etcd_backup_backups::Catalog;
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Keysets, Plan, Problem, Record, Restore, Warning};
-use etcd_backup_core::state_store::{Keys, StateStoreError};
+use etcd_backup_core::state_store::{Keys, StateStore, StateStoreError};
 use jiff::Timestamp;
 
 use crate::context::Context;
@@ -15,17 +15,18 @@ pub fn expected(stored: Keysets, restores: &Record<Restore>, catalog: &Catalog) 
     stored.still_expected(restores, catalog.backups.accepted.as_ref(), &etcd)
 }
 
-/// Adds the new keysets of a listing to the expected ones. If that fails, the next review does it.
-pub async fn note(context: Context<'_>, cluster: &ClusterName, expected: &Keysets, keys: &Keys) {
-    let Some(next) = expected.with(keys, Timestamp::now()) else { return };
+/// Notes what a listing shows of the keysets. If that fails, the next review does it.
+pub async fn note(context: Context<'_>, cluster: &ClusterName, expected: &Keysets, store: &StateStore) {
+    // Of several state stores, the listed one may be another cluster's.
+    let Some(next) = expected.with(&store.keys, Timestamp::now()).filter(|_| store.found_in.len() < 2) else { return };
     // A person may have accepted the loss of one since the record was read.
     let change = |stored: Keysets| if stored.noted_at == expected.noted_at { next.clone() } else { stored };
     if let Err(error) = context.records.change_keysets(cluster, change).await {
-        tracing::warn!(%cluster, %error, "new keysets aren't remembered");
+        tracing::warn!(%cluster, %error, "the keysets aren't remembered");
     }
 }
 
-/// Fails if a keyset is gone that the plan hasn't named. Nobody has agreed to replace the nodes without it.
+/// Fails if a keyset is missing that the plan hasn't named. Nobody has agreed to replace the nodes without it.
 pub async fn check_as_planned(
     context: Context<'_>,
     plan: &Plan,
@@ -35,11 +36,13 @@ pub async fn check_as_planned(
     let (records, cluster) = (context.records, plan.cluster());
     let (stored, (restores, accepted)) =
         tokio::try_join!(records.keysets(cluster), records.restores_and_accepted(cluster))?;
-    let mut expected = stored.still_expected(&restores, accepted.as_ref(), &Cluster::find(cluster, volumes, []));
+    let expected = stored.still_expected(&restores, accepted.as_ref(), &Cluster::find(cluster, volumes, []));
+    let mut missing = expected.missing(keys).unwrap_or_default();
     for warning in &plan.warnings {
         if let Warning::KeysetsMissing(named) = warning {
-            expected.folders.retain(|folder| !named.0.contains(folder));
+            missing.gone.retain(|name| !named.gone.contains(name));
+            missing.replaced.retain(|name, etag| named.replaced.get(name) != Some(etag));
         }
     }
-    expected.missing(keys).map_or(Ok(()), |missing| Err(StateStoreError::KeysetsMissing(missing).into()))
+    missing.if_any().map_or(Ok(()), |missing| Err(StateStoreError::KeysetsMissing(missing).into()))
 }

@@ -7,6 +7,7 @@ mod members;
 mod permissions;
 mod repeat;
 mod situation;
+mod survivors;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -171,10 +172,10 @@ async fn attempt(
     {
         return Err(Problem::Deleted(deletion.clone()));
     }
+    let keysets = keysets::expected(stored_keysets, &restores, &catalog);
+    keysets::note(context, &event.cluster, &keysets, &catalog.state_store).await;
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
-    let keysets = keysets::expected(stored_keysets, &restores, &catalog);
-    keysets::note(context, &event.cluster, &keysets, &catalog.state_store.keys).await;
     let read = match purpose {
         Purpose::Restore | Purpose::Drill | Purpose::Check => read_source(context, &mut catalog, event).await,
         Purpose::Watch { trusted_since } => watched_source(context, &mut catalog, event, trusted_since).await,
@@ -234,7 +235,8 @@ async fn attempt(
     if purpose == Purpose::Restore && inventory.volumes.iter().any(|volume| volume.is_from_snapshot) {
         written = ec2::snapshots(aws, ec2::has_tag(WRITTEN_FOR, event.cluster.as_str()), None).await?;
     }
-    let situation = Situation {
+    let mut situation = Situation {
+        earlier_plans: Vec::new(),
         written,
         event,
         settings,
@@ -247,6 +249,9 @@ async fn attempt(
         dlm_policies: dlm_policies.unwrap_or_default(),
         inventory,
     };
+    if purpose == Purpose::Restore && situation.health(Timestamp::now()).survivors().next().is_some() {
+        situation.earlier_plans = context.records.plans(&event.cluster).await?.entries;
+    }
     let mut plan = decide(&situation, began_at, Timestamp::now())?;
     let of_image =
         obstacles::check_control_plane(context, &plan, &situation.inventory, |id| plan.has_volume(id)).await?;

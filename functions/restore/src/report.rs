@@ -95,8 +95,8 @@ impl Report<'_> {
         let has_stopped = !restore.is_running() && restore.stage != Stage::Replaced;
         let problem = if has_stopped { restore.problem.as_ref() } else { None };
         let of_plan =
-            restore.plan.warnings.iter().filter(|warning| !warning.is_outdated_in(restore.stage, restore.is_drill));
-        let warnings = of_plan.chain(&restore.warnings).cloned().collect_vec();
+            restore.plan.warnings.iter().filter_map(|warning| warning.in_stage(restore.stage, restore.is_drill));
+        let warnings = of_plan.chain(restore.warnings.clone()).collect_vec();
         let mut status = Status {
             is_drill: restore.is_drill,
             stage: restore.stage,

@@ -29,12 +29,13 @@ const GET: &str = "s3:GetObject";
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a listing shows of a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// Whether it is in a storage class from which nobody can read it before it is restored.
     pub is_archived: bool,
     pub written_at: Option<Timestamp>,
     pub size_bytes: Option<i64>,
+    pub etag: String,
 }
 
 /// The files under a prefix whose paths begin with `beginning`, by their paths under the prefix.
@@ -55,7 +56,8 @@ pub async fn list(aws: &Aws, location: &S3Prefix, beginning: &str) -> Result<BTr
             let is_archived =
                 matches!(object.storage_class(), Some(ObjectStorageClass::Glacier | ObjectStorageClass::DeepArchive));
             let written_at = object.last_modified().and_then(timestamp);
-            Some((path, Listed { is_archived, written_at, size_bytes: object.size() }))
+            let etag = object.e_tag().unwrap_or_default().trim_matches('"').into();
+            Some((path, Listed { is_archived, written_at, size_bytes: object.size(), etag }))
         }));
         if next.is_none() {
             return Ok(files);

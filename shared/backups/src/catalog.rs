@@ -8,7 +8,7 @@ use etcd_backup_core::backup::{
     Backup, BackupError, BackupMetadata, Backups, Next, NoReplay, Reason, SmallDisk, Source, Verification,
 };
 use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER};
-use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
+use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, VolumeState, by_member};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::health::{Health, Observation};
@@ -146,7 +146,6 @@ impl<'a> Catalog<'a> {
             etcd: &Cluster::find(name, &self.volumes, &self.snapshots),
             nodes: &found.nodes,
             last_members: &[],
-            listed_members: &[],
             has_groups: groups.iter().any(|group| group.runs_etcd),
             state_store: &self.state_store,
             backups: &self.backups,
@@ -256,10 +255,12 @@ impl<'a> Catalog<'a> {
         logs: Vec<&Backup>,
         until: Timestamp,
     ) -> Result<Result<Replay, NoReplay>, AwsError> {
-        // The volumes don't have the log of the time before their restore.
-        let log_begins = self.backups.volumes_restored_at.unwrap_or_default().max(Timestamp::now() - LOG_LASTS);
+        let usable = self.volumes.iter().filter(|one| one.state == VolumeState::Usable && !one.is_staged());
+        let has_log = |(key, own): (MemberKey, Vec<&Volume>)| key.is_main() && own.iter().any(|it| it.created <= until);
+        let is_on_volume =
+            Timestamp::now() <= until + LOG_LASTS && by_member(&self.cluster, usable).into_iter().any(has_log);
         match self.lack_of_logs(&logs) {
-            Some(NoReplay::OnlyOnVolumes) if log_begins > until => Ok(Err(NoReplay::NoSnapshot)),
+            Some(NoReplay::OnlyOnVolumes) if !is_on_volume => Ok(Err(NoReplay::NoSnapshot)),
             Some(why) => Ok(Err(why)),
             None => Replay::find(self.aws, base, logs, until).await,
         }

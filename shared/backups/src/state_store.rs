@@ -10,8 +10,8 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, time_of_kops_backup};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
-    BACKUP, BACKUPS, BackupStore, CREATED, Keys, LostFiles, S3Prefix, SPEC, Spec, StateStore, StateStoreWarning,
-    is_key, version,
+    BACKUP, BACKUPS, BackupStore, CREATED, ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, LostFiles, S3Prefix, SPEC,
+    Spec, StateStore, StateStoreWarning, is_key, version,
 };
 use etcd_data::ReadError;
 use futures::future::{join_all, try_join_all};
@@ -87,6 +87,20 @@ async fn read_one(
     });
     let (spec, spec_written_at) = spec.map_or((None, None), |(spec, written_at)| (Some(spec), written_at));
 
+    let encryption_config = match &spec {
+        Some(spec) if spec.needs_encryption_config() => match s3::list(aws, &home, ENCRYPTION_CONFIG).await {
+            Ok(mut files) => {
+                files.retain(|path, file| path == ENCRYPTION_CONFIG && is_key(path, file.size_bytes));
+                EncryptionConfig::Needed(files)
+            }
+            Err(error) => {
+                warnings.push(StateStoreWarning::EncryptionConfigUnknown(error));
+                EncryptionConfig::Unknown
+            }
+        },
+        Some(_) => EncryptionConfig::Unused,
+        None => EncryptionConfig::Unknown,
+    };
     let (locations, elsewhere) = locations(aws, &home, spec.as_ref(), settings).await?;
     warnings.extend(elsewhere);
     let read = |(name, location)| read_backup_store(aws, cluster, spec.as_ref(), name, location);
@@ -107,6 +121,9 @@ async fn read_one(
         archived.push(archived_in(&private_keys, keys, |_| true));
     }
 
+    if let EncryptionConfig::Needed(files) = &encryption_config {
+        archived.push(archived_in(&home, files, |_| true));
+    }
     let has_keys = keys.as_ref().is_ok_and(|keys| !keys.is_empty());
     let lost_files = if keys.as_ref().is_ok_and(BTreeMap::is_empty) {
         Some(LostFiles { may_have_versions: s3::keeps_versions(aws, &home).await.unwrap_or(true), folder: home })
@@ -114,10 +131,7 @@ async fn read_one(
         None
     };
     warnings.extend(keys.as_ref().err().cloned().map(StateStoreWarning::PrivateKeysUnknown));
-    let keys = keys.map_or_else(Keys::Unlisted, |files| Keys::Listed {
-        sets: files.keys().filter_map(|path| Some(path.split_once('/')?.0.to_owned())).collect(),
-        written_at: files.values().filter_map(|key| key.written_at).min(),
-    });
+    let keys = keys.map_or_else(Keys::Unlisted, |files| Keys::Listed(listed_keys(&files, encryption_config)));
     let has_files = has_keys || spec.is_some() || backup_stores.iter().any(BackupStore::exists);
     Ok(StateStore {
         found_in: if has_files { vec![store.clone()] } else { Vec::new() },
@@ -131,6 +145,32 @@ async fn read_one(
         warnings,
         ..StateStore::default()
     })
+}
+
+/// What is known of the file [`ENCRYPTION_CONFIG`].
+enum EncryptionConfig {
+    Unknown,
+    Unused,
+    /// With the file, if it exists.
+    Needed(BTreeMap<String, s3::Listed>),
+}
+
+/// `private` are the keys below `pki/private/`.
+fn listed_keys(private: &BTreeMap<String, s3::Listed>, encryption_config: EncryptionConfig) -> ListedKeys {
+    let (needs_encryption_config, mut keysets) = match encryption_config {
+        EncryptionConfig::Unknown => (None, BTreeMap::new()),
+        EncryptionConfig::Unused => (Some(false), BTreeMap::new()),
+        EncryptionConfig::Needed(files) => (Some(true), files),
+    };
+    let name = |path: &str| Some(path.strip_suffix(KEYSET).filter(|name| !name.contains('/'))?.to_owned());
+    keysets.extend(private.iter().filter_map(|(path, file)| Some((name(path)?, file.clone()))));
+    ListedKeys {
+        folders: private.keys().filter_map(|path| Some(path.split_once('/')?.0.to_owned())).collect(),
+        needs_encryption_config,
+        written_at: private.values().filter_map(|key| key.written_at).min(),
+        changed_at: keysets.values().chain(private.values()).filter_map(|key| key.written_at).max(),
+        etags: keysets.into_iter().map(|(name, file)| (name, file.etag)).collect(),
+    }
 }
 
 /// The backup store of each etcd cluster, and a warning for each one that may not be read or is unexpected.

@@ -41,8 +41,6 @@ pub struct Observation<'a> {
     pub nodes: &'a BTreeMap<InstanceId, ControlPlaneNode>,
     /// Whether it has an autoscaling group of control-plane nodes.
     pub has_groups: bool,
-    /// The members of `main` by etcd's own list. If there are none, only the volumes show who counts for the quorum.
-    pub listed_members: &'a [String],
     /// The members that an earlier look has found, if there was one. They stand in for a spec that can't be read.
     pub last_members: &'a [MemberKey],
     pub state_store: &'a StateStore,
@@ -58,6 +56,7 @@ pub struct Health {
     is_between_volumes: bool,
     state: ClusterState,
     bad_backups: Vec<(Backup, Verification)>,
+    listed_members: Vec<String>,
 }
 
 /// A member of an etcd cluster.
@@ -113,8 +112,12 @@ impl Health {
         // After an accepted deletion, the blank volumes are those of a new cluster, and have replaced nothing.
         let backups = &observed.backups.since_deletion();
         let observed = Observation { backups, volumes: observed.volumes.clone(), ..*observed };
-        let etcd_clusters: BTreeMap<_, _> =
-            observed.etcd_clusters().into_iter().map(|name| (name.clone(), observed.members(&name))).collect();
+        let listed_members = observed.listed_members();
+        let members = |name: EtcdClusterName| {
+            let members = observed.members(&name);
+            (name.clone(), if name.is_main() { observed.by_list_of_etcd(members, &listed_members) } else { members })
+        };
+        let etcd_clusters = BTreeMap::from_iter(observed.etcd_clusters().into_iter().map(members));
         let is_between_volumes = observed.volumes.iter().copied().any(awaits_etcd_tag)
             && etcd_clusters
                 .values()
@@ -126,7 +129,18 @@ impl Health {
             .filter_map(|member| observed.bad_snapshot(member))
             .chain(observed.unreadable_kops_backup())
             .collect();
-        Self { etcd_clusters, is_between_volumes, state, bad_backups }
+        Self { etcd_clusters, is_between_volumes, state, bad_backups, listed_members }
+    }
+
+    /// The members of `main` by etcd's own list. If there are none, only the volumes show who counts for the quorum.
+    pub fn listed_members(&self) -> &[String] {
+        &self.listed_members
+    }
+
+    /// The volumes with data that are left of `main`, if they are too few for a quorum.
+    pub fn survivors(&self) -> impl Iterator<Item = &VolumeId> {
+        let (main, is_lost) = (self.members(&MAIN.into()), self.needs_restore(&MAIN.into()));
+        main.iter().filter(move |one| is_lost && one.has_data() && !one.is_outside).flat_map(|one| &one.volume)
     }
 
     /// The state of the etcd cluster `main`.
@@ -310,18 +324,30 @@ impl<'a> Observation<'a> {
                 key,
             }
         };
-        let members = volumes.into_iter().map(member).collect_vec();
-        if etcd_cluster.is_main() { self.by_list_of_etcd(members) } else { members }
+        volumes.into_iter().map(member).collect()
+    }
+
+    /// etcd's own list of the members of `main`, from the newest data. It is empty if that is of another etcd.
+    fn listed_members(&self) -> Vec<String> {
+        let Some((backup, data)) = self.backups.newest_accepted(self.now) else { return Vec::new() };
+        // The tags of the other volumes also name a member that has lost its own.
+        let memberships = self.etcd.volumes_of_main().filter_map(|volume| volume.tags.membership()?.ok());
+        let keys = self.etcd.volumes.keys().chain(memberships.flat_map(|tag| &tag.all_members)).collect_vec();
+        let is_named = |name: &String| keys.iter().any(|key| key.is_main() && key.member == *name);
+        // A restore gives etcd the members of its volumes.
+        let is_of_volumes =
+            data.members.iter().any(is_named) && Some(data.state_at(backup.at)) >= self.etcd.restored_at();
+        if is_of_volumes { data.members.clone() } else { Vec::new() }
     }
 
     /// Takes the vote from the members that etcd has removed. Those that it has never listed may have joined since, so
     /// they only lose it while the listed ones are a quorum.
     ///
     /// Tests: `test_members_that_wait_for_their_nodes_cost_no_quorum`, `test_members_that_etcd_has_removed_are_no_quorum`.
-    fn by_list_of_etcd(&self, mut members: Vec<Member>) -> Vec<Member> {
-        let is_listed = |member: &Member| self.listed_members.iter().any(|name| *name == member.key.member);
+    fn by_list_of_etcd(&self, mut members: Vec<Member>, listed: &[String]) -> Vec<Member> {
+        let is_listed = |member: &Member| listed.iter().any(|name| *name == member.key.member);
         let running = members.iter().filter(|member| is_listed(member) && member.fault.is_none());
-        let has_quorum = is_quorum(running.count(), self.listed_members.len());
+        let has_quorum = is_quorum(running.count(), listed.len());
         let was_listed = |member: &Member| {
             let volume = self.volumes.iter().find(|volume| Some(&volume.id) == member.volume.as_ref());
             let mut since = self.backups.good().filter(|(one, _)| volume.is_some_and(|volume| one.at > volume.created));
@@ -330,7 +356,7 @@ impl<'a> Observation<'a> {
                 && member.filling == Filling::Done
                 && since.any(|(_, data)| data.members.iter().any(|name| *name == member.key.member))
         };
-        for member in members.iter_mut().filter(|member| !self.listed_members.is_empty() && !is_listed(member)) {
+        for member in members.iter_mut().filter(|member| !listed.is_empty() && !is_listed(member)) {
             member.is_outside |= has_quorum && member.fault.is_some() || was_listed(member);
         }
         members

@@ -16,7 +16,7 @@ pub use self::backup_store::{
 };
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
 pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
-pub use self::keys::{Keys, MissingKeysets, is_key};
+pub use self::keys::{ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, MissingKeysets, is_key};
 pub use self::s3_prefix::S3Prefix;
 pub use self::spec::{EtcdClusterSpec, MemberSpec, Spec, minor_version, version};
 pub use self::unchecked::Unchecked;
@@ -61,6 +61,11 @@ impl StateStore {
     pub fn copy_warning(&self) -> Option<&StateStoreWarning> {
         use StateStoreWarning::{CopyRead, CopyWithoutBackups};
         self.warnings.iter().find(|warning| matches!(warning, CopyRead(..) | CopyWithoutBackups(..)))
+    }
+
+    /// Says where kops's backups of `main` are, if they may not be read.
+    pub fn backups_elsewhere(&self) -> Option<&StateStoreWarning> {
+        self.warnings.iter().find(|warning| warning.hides_backups())
     }
 
     /// Whether the private keys are there.

@@ -3,7 +3,7 @@
 mod names;
 
 use etcd_backup_core::backup::{NoBackup, Reason};
-use etcd_backup_core::restore::Job;
+use etcd_backup_core::restore::{Job, Warning};
 
 use super::*;
 
@@ -38,6 +38,10 @@ fn stored_records_can_still_be_read() {
     assert_readable::<Accepted>(include_str!("../tests/fixtures/accepted.json"));
     assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily-jobs.json"));
     assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets.json"));
+    assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets-etags.json"));
+    assert_readable::<Warning>(
+        r#"{"format": 1, "entries": [{"KeysetsMissing": ["ca"]}, {"KeysetsMissing": ["ca", ["sa", "1f38"]]}]}"#,
+    );
 }
 
 #[test]

@@ -171,6 +171,8 @@ class EmulatedAws:
         self.living_etcds: dict[str, LivingEtcd] = {}
         # By cluster: how often kops has made new private keys. A root volume and its snapshots have it as `keys`.
         self.keys: Counter[str] = Counter()
+        # The clusters whose new nodes get no private keys, and attach no volume.
+        self.cannot_boot: set[str] = set()
         self.nodes_look_soon = False
         # By cluster: what happens after a control-plane node has attached a volume. It gets the etcd cluster and the
         # volume's id.

@@ -162,7 +162,9 @@ def complete_launches(aws: "EmulatedAws") -> None:
             for device in instance.block_device_mapping.values():
                 aws.ec2.tags[device.volume_id].update(tags)
             if root := instance.block_device_mapping.get("/dev/xvda"):
-                aws.ec2.volumes[root.volume_id].keys = aws.keys[tags.get("KubernetesCluster")]
+                cluster = tags.get("KubernetesCluster")
+                instance.cannot_boot = cluster in aws.cannot_boot
+                aws.ec2.volumes[root.volume_id].keys = None if instance.cannot_boot else aws.keys[cluster]
 
 
 # Control-plane nodes
@@ -204,6 +206,8 @@ def let_nodes_look(aws: "EmulatedAws") -> None:
 
 def _lacking(aws: "EmulatedAws", cluster: WatchedCluster, node: Any) -> list[str]:
     """The etcd clusters for which the control-plane node has no volume."""
+    if getattr(node, "cannot_boot", False):
+        return []
     if cluster.has_protokube:
         attached = [device.volume_id for device in node.block_device_mapping.values()]
         has = {etcd_cluster for id in attached for etcd_cluster, _ in cluster.finds(aws.ec2.tags.get(id, {}))}

@@ -85,8 +85,7 @@ impl<'a> AuditedCluster<'a> {
         let mut backups =
             Backups { known, accepted, volumes_restored_at: listed.etcd.restored_at(), ..Backups::default() };
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
-        let data =
-            Data::new(&backups.since_deletion(), &listed.etcd, records.and_then(|records| records.check.as_ref()), now);
+        let data = Data::new(&backups.since_deletion(), records.and_then(|records| records.check.as_ref()), now);
         // While Auto Scaling doesn't answer, a cluster has its groups unless it may be one that was deleted.
         let notes = account.memory.of(&Some(name.clone()));
         let was_deleted = notes.history.sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
@@ -99,7 +98,6 @@ impl<'a> AuditedCluster<'a> {
             nodes: &nodes,
             has_groups: listed.desired_nodes.is_some() || may_have_groups,
             last_members: &notes.deadlines.keys().cloned().collect_vec(),
-            listed_members: &data.members,
             state_store: &state_store,
             backups: &backups,
             now,
@@ -256,7 +254,7 @@ impl<'a> AuditedCluster<'a> {
             let key = MemberKey::new(MAIN, name);
             self.etcd.volumes.contains_key(&key) || self.health.all_members().any(|member| member.key == key)
         };
-        self.data.members.iter().filter(|name| !is_known(name)).cloned().sorted().collect()
+        self.health.listed_members().iter().filter(|name| !is_known(name)).cloned().sorted().collect()
     }
 
     /// The lock of a backup, as EC2 shows it.

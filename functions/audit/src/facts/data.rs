@@ -1,9 +1,7 @@
-//! What the backups that were read show of a cluster's data: how old it is, and which members etcd has.
+//! What the backups that were read show of a cluster's data, above all its age.
 
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, STALE_AFTER};
-use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::restore::Check;
-use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 #[derive(Debug, Default)]
@@ -17,18 +15,15 @@ pub struct Data {
     pub last_changed: Option<Backup>,
     /// How often the schedule reads a backup.
     pub read_interval: SignedDuration,
-    /// etcd's own list of the members of `main`, from the backup with that data. Empty if that is of another etcd.
-    pub members: Vec<String>,
 }
 
 impl Data {
-    pub fn new(backups: &Backups, etcd: &Cluster, check: Option<&Check>, now: Timestamp) -> Self {
+    pub fn new(backups: &Backups, check: Option<&Check>, now: Timestamp) -> Self {
         let all_good = backups.good().filter(|(backup, _)| !backup.is_from_future(now));
         let by_change =
             |(one, data): &(&Backup, &BackupMetadata)| (backups.changed_at(one, data), one.at, data.alarm().is_some());
-        let last_changed = all_good.clone().max_by_key(by_change).map(|(backup, _)| backup.clone());
-        let accepted = all_good.filter(|(backup, _)| !backups.is_foreign(backup));
-        let Some((good, metadata)) = accepted.max_by_key(|(backup, data)| (data.state_at(backup.at), backup.at)) else {
+        let last_changed = all_good.max_by_key(by_change).map(|(backup, _)| backup.clone());
+        let Some((good, metadata)) = backups.newest_accepted(now) else {
             return Self { last_changed, ..Self::default() };
         };
         let good_at = metadata.state_at(good.at);
@@ -42,20 +37,12 @@ impl Data {
             backups.is_damaged(one) || is_bad && was_readable(one)
         };
         let is_stale = |one: &&Backup| backups.metadata(one).is_some_and(|data| data.is_stale(one.at));
-        // The tags of the other volumes also name a member that has lost its own.
-        let named =
-            etcd.volumes_of_main().filter_map(|volume| volume.tags.membership()?.ok()).flat_map(|tag| &tag.all_members);
-        let keys = etcd.volumes.keys().chain(named).collect_vec();
-        let is_named = |name: &String| keys.iter().any(|key| key.is_main() && key.member == *name);
-        // A restore gives etcd the members of its volumes.
-        let is_of_volumes = metadata.members.iter().any(is_named) && Some(good_at) >= etcd.restored_at();
         Self {
             good_at: Some(good_at),
             damaged: later().find(is_unusable).cloned(),
             stale: later().find(is_stale).cloned(),
             last_changed,
             read_interval: good.read_interval(Some(metadata)),
-            members: if is_of_volumes { metadata.members.clone() } else { Vec::new() },
         }
     }
 }

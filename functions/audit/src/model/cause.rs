@@ -84,6 +84,7 @@ pub enum Cause {
     WrongData,
 
     // The state store and its replica
+    BackupsElsewhere,
     Behind,
     Bucket(String),
     /// The name that records have for a fault of the files.

@@ -6,6 +6,7 @@ use etcd_backup_core::format::short_list;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store;
+use etcd_backup_core::state_store::StateStoreWarning::EncryptionConfigUnknown;
 use itertools::{Itertools, chain};
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +49,13 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<Note> {
     let mut doubts = Vec::from_iter(chain!(lacks(None), offer).map(|text| Note::new([], text)));
     for (name, cluster) in &context.clusters {
         let mut own = lacks(Some(name.clone())).collect_vec();
-        let parts = cluster.state_store.warnings.iter().filter(|part| part.aws_error().is_none());
+        let parts = cluster
+            .state_store
+            .warnings
+            .iter()
+            .filter(|part| part.aws_error().is_none() || matches!(part, EncryptionConfigUnknown(_)));
+        // A finding says that.
+        let parts = parts.filter(|part| !part.hides_backups());
         own.extend(
             parts.map(|part| format!("{name}, state store: a part was not checked. {}", part.text(context.shell))),
         );

@@ -73,7 +73,7 @@ impl Replica {
         for ((_, path, name), originals, copies) in izip!(&parts, originals, copies) {
             for (file, original) in originals.into_iter().filter(|(file, _)| is_needed(name, file)) {
                 let path = format!("{path}{file}");
-                files.push(File { copy: copies.get(&path).copied(), path, original });
+                files.push(File { copy: copies.get(&path).cloned(), path, original });
             }
         }
         Ok(Self { folder, latest_backup, files: Some(files) })

@@ -171,7 +171,7 @@ fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Fi
          its quorum when a control-plane node is replaced.",
         list(members.iter().map(|member| MemberKey::new(MAIN, member))),
         utc(listed_at),
-        cluster.data.members.len()
+        cluster.health.listed_members().len()
     );
     let next_step = advice!("Before the next rolling update, remove them with etcdctl, also from events.");
     let finding = Finding::warning(Kind::EtcdWarning, message, next_step.topic("change-members"));

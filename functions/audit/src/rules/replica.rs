@@ -90,8 +90,9 @@ fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Rep
 ///
 /// A replica has the time of its original, and a copy by hand is newer. ETags can't be compared, because KMS changes them.
 fn is_wrong(File { original, copy, .. }: &File, now: Timestamp) -> bool {
-    let is_same =
-        copy.is_some_and(|copy| copy.size_bytes == original.size_bytes && copy.written_at >= original.written_at);
-    let is_overwritten = copy.is_some_and(|copy| copy.written_at > original.written_at);
+    let is_same = copy
+        .as_ref()
+        .is_some_and(|copy| copy.size_bytes == original.size_bytes && copy.written_at >= original.written_at);
+    let is_overwritten = copy.as_ref().is_some_and(|copy| copy.written_at > original.written_at);
     !is_same && (is_overwritten || original.written_at <= Some(now - LAG_MAX))
 }

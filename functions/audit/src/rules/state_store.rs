@@ -27,7 +27,10 @@ pub fn rules() -> Vec<Rule> {
         Rule::of_cluster(Kind::StateStoreUnsafe, &[Records], keysets_missing)
             .owning(|key| matches!(key.cause, Some(Cause::Keyset(_))))
             .cleared_with(&[StateStore, Keys])
-            .hidden_if(|open| open.cluster.state_store.check_boot().is_err()),
+            .hidden_if(is_keyset_unknown),
+        Rule::of_cluster(Kind::StateStoreUnsafe, &[], backups_elsewhere)
+            .owning(|key| key.cause == Some(Cause::BackupsElsewhere))
+            .cleared_with(&[StateStore, Spec]),
         Rule::of_cluster(Kind::StateStoreUnsafe, &[], backup_stores_unsafe)
             .owning(|key| key.place.is_some())
             .cleared_with(&[StateStore, Spec, Volumes])
@@ -102,15 +105,34 @@ fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Findin
     // `accept` would otherwise be about the cluster's data.
     let is_sound = |check: &Check| check.outcome.is_ok() && may_be_emptied(context, cluster, check).is_none();
     let is_known = cluster.records?.accepted.as_ref().is_none_or(|accepted| !accepted.is_unreadable);
-    let may_accept =
-        cluster.check().is_some_and(is_sound) && is_known && !cluster.health.lacks_data() && !cluster.is_restoring();
+    let may_accept = cluster.check().is_some_and(is_sound)
+        && is_known
+        && !cluster.health.lacks_data()
+        && !cluster.is_restoring()
+        && missing.clone().acceptable().is_some();
     let next_step =
         advice!("Replace no control-plane node of {} until that is solved. Then check again:", cluster.name)
             .command(context.shell.audit(Some(&cluster.name)))
             .then(may_accept.then(|| context.shell.offer_accept(&cluster.name)));
     let finding = Finding::critical(Kind::StateStoreUnsafe, missing.text(), next_step);
     let key = |name| FindingKey::new(finding.kind, finding.severity, Cause::Keyset(name));
-    Some(Finding { events: missing.0.into_iter().map(key).collect(), ..finding }.obstacle_if(true))
+    Some(Finding { events: missing.all().cloned().map(key).collect(), ..finding }.obstacle_if(true))
+}
+
+fn is_keyset_unknown(Open { cluster, key, .. }: &Open) -> bool {
+    let store = &cluster.state_store;
+    store.check_boot().is_err()
+        || matches!(&key.cause, Some(Cause::Keyset(name)) if store.keys.listed().is_some() && !store.keys.show(name))
+}
+
+fn backups_elsewhere(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let message = format!(
+        "A restore of {} can only use its snapshots, and nobody checks its control files or notices if kops stops \
+         making backups.",
+        cluster.name
+    );
+    let next_step = cluster.state_store.backups_elsewhere()?.text(context.shell);
+    Some(Finding::warning(Kind::StateStoreUnsafe, message, next_step).with_cause(Cause::BackupsElsewhere))
 }
 
 fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {

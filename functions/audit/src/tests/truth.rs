@@ -261,7 +261,11 @@ fn the_state_store_overrules_a_good_check() {
             "k8s, state store: not checked, because s3:GetObject",
         ),
         (StateStore { failure: Some(outage), ..StateStore::default() }, "No findings, yes", "s3:ListBucket"),
-        (StateStore { warnings: vec![elsewhere], ..StateStore::default() }, "No findings, yes", "s3://other"),
+        (
+            StateStore { warnings: vec![elsewhere], ..StateStore::default() },
+            "WARNING, yes, state_store_unsafe",
+            "s3://other",
+        ),
         (StateStore { searched, ..StateStore::default() }, "CRITICAL, no, state_store_unsafe", "has no files"),
     ] {
         let audit = audited(true, store, |_| {});

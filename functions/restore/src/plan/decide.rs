@@ -93,7 +93,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         unchecked: inventory.state_store.unchecked(),
     };
     plan.warnings.extend(repeat::warning(&plan, situation));
-    plan.hold = hold::first(&plan, situation);
+    plan.hold = hold::first(&plan, situation, &health);
     // A plan must fit into a record, and its lists of members, tags and control-plane nodes can't be truncated.
     if !fits(&plan) {
         return Err(Problem::PlanTooLarge);

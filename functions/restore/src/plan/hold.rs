@@ -1,7 +1,11 @@
 //! Decides whether a plan may be applied although nobody has read it.
+//!
+//! It is held if it knows a way to better data, or says that the cluster may not start.
 
-use etcd_backup_core::backup::{Backup, BackupWarning, Backups, STALE_AFTER, Source, TAKEN_TOGETHER, Verification};
+use etcd_backup_core::backup::{Backup, BackupWarning, Backups, STALE_AFTER, Source, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::SnapshotState::Pending;
+use etcd_backup_core::cluster::is_quorum;
+use etcd_backup_core::health::Health;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Hold, Plan, Warning};
 use etcd_backup_core::state::ClusterState;
@@ -10,53 +14,82 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 use super::situation::Situation;
+use super::survivors;
 
 /// A damaged backup never gets better, so a restore only waits for a person if it loses more than hourly snapshots do.
 const DAMAGE_ALLOWED: SignedDuration = SignedDuration::from_hours(1);
 const CLOCK_ERROR_ALLOWED: SignedDuration = SignedDuration::from_mins(1);
 
 /// The first reason to hold a plan. Those that only stop the event come last.
-pub fn first(plan: &Plan, situation: &Situation) -> Option<Hold> {
-    let mut of_warnings = plan.warnings.iter().filter_map(|warning| of_warning(plan, warning, &situation.backups));
-    of_warnings
-        .next()
-        .or_else(|| clock_behind(plan, situation))
-        .or_else(|| newer_backups(plan, situation))
+pub fn first(plan: &Plan, situation: &Situation, health: &Health) -> Option<Hold> {
+    // Whoever names a backup or a file has chosen the data.
+    let is_named = plan.event.backup.is_some() || plan.event.file.is_some();
+    let of_warning = |warning| match meaning(warning, plan, situation) {
+        Meaning::BetterData(hold) if !is_named => Some(hold),
+        Meaning::MayHarm(hold) => Some(hold),
+        _ => None,
+    };
+    let first = plan.warnings.iter().find_map(of_warning);
+    first
+        .or_else(|| clock_behind(plan, situation).or_else(|| newer_backups(plan, situation)).filter(|_| !is_named))
         .or_else(|| pending_snapshot(plan, situation))
+        .or_else(|| survivors::without_snapshot(plan, situation, health).cloned().map(Hold::Survivor))
         .or_else(|| not_lost(plan, situation))
 }
 
-/// This names each warning, so that whoever adds one has to decide whether it holds a plan.
-fn of_warning(plan: &Plan, warning: &Warning, backups: &Backups) -> Option<Hold> {
+/// What a warning says about a plan.
+enum Meaning {
+    /// There is a way to better data.
+    BetterData(Hold),
+    /// The cluster may not start, or the restore may undo more than the person knows.
+    MayHarm(Hold),
+    /// It says neither, or only that something is unknown. A lost cluster must not wait for that.
+    Note,
+}
+
+/// This names each warning, so that whoever adds one has to decide what it means.
+fn meaning(warning: &Warning, plan: &Plan, situation: &Situation) -> Meaning {
+    use Meaning::{BetterData, MayHarm, Note};
     match warning {
-        Warning::AcceptedUnreadable => Some(Hold::AcceptedUnreadable),
-        Warning::AlreadyRestored(..) => Some(Hold::AlreadyRestored),
-        Warning::SameBackup(_) => Some(Hold::SameBackup),
-        Warning::Discarded(_) => Some(Hold::Discarded),
-        Warning::Untagged(id) => Some(Hold::Untagged(id.clone())),
-        Warning::KeysetsMissing(_) => Some(Hold::KeysetsMissing),
-        // Whoever names a backup has chosen its data.
-        Warning::Backup(warning) => of_backup_warning(warning, backups).filter(|_| plan.event.backup.is_none()),
-        Warning::StateStore(
-            // `newer_backups` judges these.
-            StateStoreWarning::Unread(_)
-            | StateStoreWarning::SpecUnread(_)
-            // Nothing is known to be wrong, and a lost cluster must not wait for that.
-            | StateStoreWarning::PrivateKeysUnknown(_)
-            | StateStoreWarning::SpecInvalid(_)
-            | StateStoreWarning::BackupsElsewhere(..)
-            | StateStoreWarning::BackupStore(_)
-            | StateStoreWarning::CopyRead(..)
-            | StateStoreWarning::CopyWithoutBackups(..)
-            | StateStoreWarning::OriginalUnread(..),
+        Warning::AcceptedUnreadable => MayHarm(Hold::AcceptedUnreadable),
+        Warning::AlreadyRestored(..) => MayHarm(Hold::AlreadyRestored),
+        Warning::SameBackup(_) => MayHarm(Hold::SameBackup),
+        Warning::Untagged(id) => MayHarm(Hold::Untagged(id.clone())),
+        Warning::KeysetsMissing(_) => MayHarm(Hold::KeysetsMissing),
+        Warning::NewerThanSpec(_) => MayHarm(Hold::NewerVersion),
+        Warning::CopiesNotGood(_) | Warning::Backup(BackupWarning::Faulty(_)) => MayHarm(Hold::Faulty),
+        Warning::NoEncryptionConfig(_)
+        | Warning::OldEncryptionKey(_)
+        | Warning::Backup(BackupWarning::OtherEncryptionKeys(_) | BackupWarning::EncryptionKeysUnchecked(_)) => {
+            MayHarm(Hold::EncryptionKey)
+        }
+        Warning::NoCapacity(_) if lacks_nodes(plan) => MayHarm(Hold::NoCapacity),
+
+        Warning::Discarded(_) => BetterData(Hold::Discarded),
+        Warning::Backup(BackupWarning::Doubtful(_)) => BetterData(Hold::Doubtful),
+        Warning::Backup(BackupWarning::NoReplay(_, why)) if why.may_end() => BetterData(Hold::LogNotTaken),
+        Warning::Backup(BackupWarning::OlderUnreadable(_)) if has_unreadable_run(&situation.backups) => {
+            BetterData(Hold::MayBeEmptied)
+        }
+        Warning::StateStore(warning) if hides_newer_backups(warning, plan, situation) => {
+            BetterData(Hold::UnreadBackups)
+        }
+        Warning::OlderCopies if is_younger_than_copy(situation) => BetterData(Hold::OlderCopies),
+
+        // `newer_backups` and `clock_behind` look at the backups themselves.
+        Warning::Backup(
+            BackupWarning::PassedOver(..)
+            | BackupWarning::FromFuture(_)
+            | BackupWarning::OlderUnreadable(_)
+            | BackupWarning::NoReplay(..)
+            | BackupWarning::ReplayEndsEarly(_)
+            | BackupWarning::OtherCluster { .. }
+            | BackupWarning::TimeOfFile,
         )
+        | Warning::StateStore(_)
         | Warning::ImageUnchecked(_)
         | Warning::DlmUnread(_)
-        // No other data would be better, and a person can solve these afterwards.
         | Warning::OlderThanSpec(_)
-        | Warning::NewerThanSpec(_)
-        | Warning::NoEncryptionConfig(_)
-        | Warning::OldEncryptionKey(_)
         | Warning::NewKeys
         | Warning::NoNode(_)
         | Warning::MoreNodes(_)
@@ -65,10 +98,8 @@ fn of_warning(plan: &Plan, warning: &Warning, backups: &Backups) -> Option<Hold>
         | Warning::EncryptionDiffers(_)
         | Warning::TagsDropped(_)
         | Warning::TagsDemanded(_)
-        // Copies are only used if somebody asks for them, or if nothing else can be read.
         | Warning::OlderCopies
         | Warning::Copies
-        | Warning::CopiesNotGood(_)
         | Warning::NoCopy(_)
         // The restore fails before it touches the cluster.
         | Warning::KeyUnusable(..)
@@ -80,32 +111,55 @@ fn of_warning(plan: &Plan, warning: &Warning, backups: &Backups) -> Option<Hold>
         | Warning::NotAttached(..)
         | Warning::NoBackupByKops(_)
         | Warning::OtherData
-        | Warning::NotDeleted(..) => None,
+        | Warning::NotDeleted(..) => Note,
     }
 }
 
-fn of_backup_warning(warning: &BackupWarning, backups: &Backups) -> Option<Hold> {
+/// Whether the members whose groups launch a node are no quorum.
+fn lacks_nodes(plan: &Plan) -> bool {
+    let members = plan.new_volumes().filter(|(key, _)| key.is_main()).count();
+    let lacking = plan.warnings.iter().filter(|warning| matches!(warning, Warning::NoCapacity(_))).count();
+    !is_quorum(members.saturating_sub(lacking), members)
+}
+
+/// Whether a backup can't be read, and no good one of the same run shows the same data.
+fn has_unreadable_run(backups: &Backups) -> bool {
+    let has_twin =
+        |one: &Backup| backups.good().any(|(good, _)| good.at.duration_since(one.at).abs() <= TAKEN_TOGETHER);
+    backups.all.iter().any(|one| backups.is_unreadable(one) && !has_twin(one))
+}
+
+/// Whether kops has, or may have, newer backups than the plan has seen. A copy of volumes can't use them.
+fn hides_newer_backups(warning: &StateStoreWarning, plan: &Plan, situation: &Situation) -> bool {
+    let store = &situation.inventory.state_store;
+    let Some(metadata) = plan.metadata() else { return false };
     match warning {
-        BackupWarning::Doubtful(_) => Some(Hold::Doubtful),
-        BackupWarning::OlderUnreadable(_) => {
-            // Another member's snapshot of the same run shows the same data.
-            let has_twin = |one: &Backup| backups.good().any(|(good, _)| good.at.duration_since(one.at).abs() <= TAKEN_TOGETHER);
-            let mut unreadable = backups.all.iter().filter(|one| matches!(backups.known.get(&one.id), Some(Verification::Unreadable(_))));
-            unreadable.any(|one| !has_twin(one)).then_some(Hold::MayBeEmptied)
+        // A failed download has this warning too, but then the cluster's files were found.
+        StateStoreWarning::Unread(_) => store.found_in.is_empty(),
+        // Only the spec says where kops keeps its backups.
+        StateStoreWarning::SpecUnread(Some(error)) => error.is_transient,
+        // The inventory has the original's backups, if they can be listed.
+        StateStoreWarning::CopyRead(..) => {
+            let original = store.backup_store(&MAIN.into());
+            let newest =
+                original.and_then(|main| main.backups().rfind(|one| one.at <= plan.event.at.unwrap_or(plan.began_at)));
+            newest.is_some_and(|newest| {
+                newest.at > metadata.state_at(plan.backup.at)
+                    && situation.backups.all.iter().all(|one| one.id != newest.id)
+            })
         }
-        // `newer_backups` and `clock_behind` judge these.
-        BackupWarning::PassedOver(..)
-        | BackupWarning::FromFuture(_)
-        // No sound backup has newer data.
-        | BackupWarning::Faulty(_)
-        // Somebody has named the time or the file.
-        | BackupWarning::NoReplay(..)
-        | BackupWarning::ReplayEndsEarly(_)
-        | BackupWarning::OtherEncryptionKeys(_)
-        | BackupWarning::EncryptionKeysUnchecked(_)
-        | BackupWarning::OtherCluster { .. }
-        | BackupWarning::TimeOfFile => None,
+        warning => warning.hides_backups(),
     }
+}
+
+/// Whether kops has created the volumes of `main` after a copy of a snapshot was made.
+fn is_younger_than_copy(situation: &Situation) -> bool {
+    let created_at = situation.cluster().created_blank_at();
+    situation
+        .inventory
+        .snapshots
+        .iter()
+        .any(|one| one.is_copy() && one.may_be_of_main() && Some(one.started) < created_at)
 }
 
 /// A backup is ignored because it is from the future, and by AWS's own time too. So it wasn't a node that misdated it.
@@ -114,14 +168,12 @@ fn clock_behind(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let ignored =
         situation.backups.all.iter().filter(|one| one.at > plan.backup.at && one.is_from_future(plan.began_at));
     let by_aws = ignored.filter_map(|one| if one.id.snapshot().is_some() { Some(one.at) } else { of_kops }).max()?;
-    let is_named = plan.event.backup.is_some() || plan.event.file.is_some();
-    (!is_named && by_aws > plan.made_at + CLOCK_ERROR_ALLOWED).then_some(Hold::ClockBehind)
+    (by_aws > plan.made_at + CLOCK_ERROR_ALLOWED).then_some(Hold::ClockBehind)
 }
 
 /// Backups that should have newer data than the chosen one, and can't be read or are damaged.
 fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
-    let (event, backups, store) = (&plan.event, &situation.backups, &situation.inventory.state_store);
-    let metadata = plan.metadata().filter(|_| event.backup.is_none() && event.file.is_none())?;
+    let (event, backups, metadata) = (&plan.event, &situation.backups, plan.metadata()?);
     let state_at = metadata.state_at(plan.backup.at);
     let asked_for = || backups.all.iter().filter(|one| event.at.is_none_or(|at| one.at <= at));
     // etcd only changes with a quorum. So if most members have a good snapshot, those of the others have nothing newer.
@@ -141,13 +193,8 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
             && backups.all.iter().all(|other| other.source != one.source || other.at > plan.backup.at)
             && !backups.is_restored_between(&plan.backup, one)
     };
-    // A failed download is a failure too, but then the cluster's files were found.
-    let is_unlisted = store.failure.is_some() && store.found_in.is_empty();
-    // Only the spec says where kops keeps its backups.
-    let lacks_spec = |warning: &_| matches!(warning, StateStoreWarning::SpecUnread(Some(error)) if error.is_transient);
     // The margin keeps one member's unreadable snapshot of the same run from holding up a restore.
-    let is_unreadable = |one: &Backup| matches!(backups.known.get(&one.id), Some(Verification::Unreadable(_)));
-    if is_unlisted || store.warnings.iter().any(lacks_spec) || after(STALE_AFTER).any(is_unreadable) {
+    if after(STALE_AFTER).any(|one| backups.is_unreadable(one)) {
         return Some(Hold::UnreadBackups);
     }
     let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one) && !was_blank(one))?;

@@ -7,7 +7,7 @@ use etcd_backup_core::backup::{Backup, Backups};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
 use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{DataToWrite, Event, Record, Restore, Warning};
+use etcd_backup_core::restore::{DataToWrite, Event, Plan, Record, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{MemberSpec, Spec};
 use jiff::Timestamp;
@@ -26,6 +26,8 @@ pub struct Situation<'a> {
     /// The snapshots that restores have written. They are only listed for a plan that may be applied.
     pub written: Vec<Snapshot>,
     pub restores: Record<Restore>,
+    /// They are only read if `main` has [survivors](Health::survivors).
+    pub earlier_plans: Vec<Plan>,
     /// All backups, and what was found in them.
     pub backups: Backups,
     pub source: DataSource,
@@ -76,7 +78,6 @@ impl Situation<'_> {
             etcd: &self.cluster(),
             nodes: &inventory.control_plane_nodes,
             last_members: &[],
-            listed_members: &[],
             has_groups: inventory.groups.iter().any(|group| group.runs_etcd),
             state_store: &inventory.state_store,
             backups: &self.backups,

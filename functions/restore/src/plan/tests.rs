@@ -1,10 +1,11 @@
 //! Each case changes the healthy example cluster, and looks at one part of the plan.
 
+use etcd_backup_core::backup::{Fault, NoReplay, Verification};
 use etcd_backup_core::cluster::tags::NAME;
 use etcd_backup_core::cluster::{Encryption, SnapshotState};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::state_store::{CREATED, LostFiles, MemberSpec};
+use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::state_store::{CREATED, LostFiles, MemberSpec, StateStoreWarning};
 use insta::assert_snapshot;
 
 use super::*;
@@ -67,7 +68,7 @@ fn a_cluster_is_lost_if_nothing_can_have_newer_data() {
     };
     assert_snapshot!(plan(surviving_data, |_, _| {}), @"Volume:main-a");
     assert_snapshot!(plan(surviving_data, |c, _| c.lose("main")), @"lost");
-    assert_snapshot!(plan(surviving_data, |c, _| c.volumes.retain(|v| v.id.as_str() == "main-c")), @"Volume:main-c");
+    assert_snapshot!(plan(surviving_data, |c, _| c.volumes.retain(|v| v.id.as_str() == "main-c")), @"Survivor:main-c");
     assert_snapshot!(plan(surviving_data, |c, _| c.volumes.iter_mut().for_each(|v| v.tags.retain(|key, _| key == NAME))), @"Volume:main-a");
     // A restore has stopped after it has named its new volume.
     let stopped = |c: &mut Inventory, lost: &str| {
@@ -86,6 +87,118 @@ fn a_cluster_is_lost_if_nothing_can_have_newer_data() {
         c.lose("main");
         c.snapshots[2].started = time("23:00");
     }), @"PendingSnapshot:snap-main-b");
+}
+
+/// The reason to hold the plan of a lost cluster.
+fn hold(event: &Event, change: impl FnOnce(&mut Situation)) -> String {
+    let (settings, mut cluster) = (example::settings(), example::cluster(&["main"]));
+    cluster.lose("");
+    let mut situation = example::situation(event, &settings, cluster);
+    change(&mut situation);
+    decide(&situation, time("07:00"), time("07:00")).unwrap().hold.map(brief).unwrap_or_default()
+}
+
+#[test]
+fn a_warning_holds_a_plan_if_there_is_better_data_or_the_cluster_may_not_start() {
+    let no_replay = |why| Warning::Backup(BackupWarning::NoReplay(time("06:00"), why));
+    let elsewhere = |name: &str| Warning::StateStore(StateStoreWarning::BackupsElsewhere(name.into(), String::new()));
+    let denied = || AwsError::permanent("s3:ListBucket", "denied");
+    let named = Event { backup: Some(BackupId::Snapshot("snap-main-a".into())), ..example::event() };
+    for (warning, unnamed, if_named) in [
+        (no_replay(NoReplay::OnlyOnVolumes), "LogNotTaken", ""),
+        (no_replay(NoReplay::Pending(BackupId::Snapshot("snap-1".into()))), "LogNotTaken", ""),
+        (no_replay(NoReplay::NoSnapshot), "", ""),
+        (elsewhere("main"), "UnreadBackups", ""),
+        (elsewhere("events"), "", ""),
+        (Warning::StateStore(StateStoreWarning::PrivateKeysUnknown(denied())), "", ""),
+        (Warning::StateStore(StateStoreWarning::EncryptionConfigUnknown(denied())), "", ""),
+        (Warning::Backup(BackupWarning::Faulty(Fault::Corrupt)), "Faulty", "Faulty"),
+        (Warning::CopiesNotGood(Default::default()), "Faulty", "Faulty"),
+        (Warning::NewerThanSpec(String::new()), "NewerVersion", "NewerVersion"),
+        (Warning::OlderThanSpec(String::new()), "", ""),
+        (Warning::NoEncryptionConfig(Vec::new()), "EncryptionKey", "EncryptionKey"),
+        (Warning::OldEncryptionKey(Vec::new()), "EncryptionKey", "EncryptionKey"),
+        (Warning::Backup(BackupWarning::OtherEncryptionKeys(Vec::new())), "EncryptionKey", "EncryptionKey"),
+        (Warning::OlderCopies, "", ""),
+        (Warning::NewKeys, "", ""),
+        (Warning::Copies, "", ""),
+    ] {
+        let held = [&example::event(), &named].map(|event| hold(event, |it| it.warnings.push(warning.clone())));
+        assert_eq!(held, [unnamed, if_named], "{warning:?}");
+    }
+    for (empty_groups, expected) in [(1, ""), (2, "NoCapacity")] {
+        let scale =
+            |it: &mut Situation| it.inventory.groups[..empty_groups].iter_mut().for_each(|it| it.desired_capacity = 0);
+        assert_eq!(hold(&example::event(), scale), expected);
+    }
+    for (at, expected) in [("06:00", ""), ("06:30", "UnreadBackups")] {
+        let from_copy = |it: &mut Situation| {
+            let store = &mut it.inventory.state_store;
+            store.warnings.push(StateStoreWarning::CopyRead(store.found_in[0].clone(), String::new()));
+            store.backup_stores[0].files.insert(example::kops_backup(at));
+        };
+        assert_eq!(hold(&example::event(), from_copy), expected);
+    }
+    let created_after_copy = |it: &mut Situation| {
+        it.inventory.snapshots[0].volume_id = "vol-ffffffff".into();
+        it.inventory.snapshots[0].started = time("01:00");
+        it.inventory.volumes = example::cluster(&["main"]).volumes;
+        it.inventory.volumes.iter_mut().for_each(|volume| volume.created = time("02:00"));
+    };
+    assert_eq!(hold(&example::event(), created_after_copy), "OlderCopies");
+}
+
+#[test]
+fn a_survivor_needs_a_snapshot_from_after_etcd_stopped() {
+    /// `c 06:30 06:20` is a snapshot of `main-c` from 06:30 with Leases of 06:20. `k` is kops. `-` has no Leases, `?`
+    /// is unread, and `x` is damaged. `plan` is an earlier plan, and `node` attaches the volume.
+    fn after(steps: &str, situation: &mut Situation) {
+        situation.inventory.volumes = example::cluster(&["main"]).volumes.split_off(2);
+        for step in steps.split_terminator(", ") {
+            let (who, at, data) = step.split(' ').chain([""]).next_tuple().unwrap();
+            if who == "plan" {
+                situation.earlier_plans.push(decide(situation, time(at), time(at)).unwrap());
+                continue;
+            } else if who == "node" {
+                situation.inventory.volumes[0].attachment.as_mut().unwrap().since = time(at);
+                continue;
+            }
+            let source = if who == "k" { Source::StateStore } else { Source::Volume(format!("main-{who}").into()) };
+            let id = BackupId::Snapshot(step.into());
+            let found = match data {
+                "?" => None,
+                "x" => Some(Verification::Damaged(String::new().into())),
+                "-" => Some(Verification::Good(BackupMetadata::default())),
+                at => Some(Verification::Good(BackupMetadata {
+                    data_at: time(at),
+                    has_leases: true,
+                    ..Default::default()
+                })),
+            };
+            situation.backups.known.extend(found.map(|found| (id.clone(), found)));
+            situation.backups.add(vec![Backup { id, at: time(at), source, member: None, is_pending: false }]);
+        }
+    }
+    for (steps, is_held) in [
+        ("", true),
+        ("c 06:30 06:30", true),
+        ("c 06:30 06:20", false),
+        ("k 06:15 06:15, c 06:30 06:20", false),
+        ("c 06:30 06:20, k 06:45 06:45", true),
+        ("c 06:30 06:20, node 06:40", true),
+        ("a 06:30 06:20", true),
+        ("c 06:30 -", true),
+        ("c 06:30 -, plan 06:40", true),
+        ("plan 06:20, c 06:30 -", false),
+        ("plan 06:20, c 06:30 x", false),
+        ("plan 06:20, c 06:30 ?", true),
+        ("plan 06:20, c 06:30 -, k 06:45 06:45", true),
+    ] {
+        let expected = if is_held { "Survivor:main-c" } else { "Volume:main-c" };
+        assert_eq!(hold(&example::event(), |it| after(steps, it)), expected, "{steps}");
+    }
+    let with_time = Event { at: Some(time("06:00")), ..example::event() };
+    assert_eq!(hold(&with_time, |it| after("", it)), "Volume:main-c");
 }
 
 #[test]

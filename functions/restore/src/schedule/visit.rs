@@ -170,7 +170,7 @@ impl Visit<'_> {
             if is_checked {
                 return;
             }
-            keysets::note(context, cluster, &remembered.keysets(&etcd), &store.keys).await;
+            keysets::note(context, cluster, &remembered.keysets(&etcd), &store).await;
             let created_at = main.and_then(|main| main.created_at);
             let began_anew_at = created_at.max(unknown_restore_started_at(cluster, remembered, found));
             if lacks_evidence(check, &found.volumes, began_anew_at, Timestamp::now()) || is_solved(context, check).await

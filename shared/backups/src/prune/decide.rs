@@ -2,10 +2,11 @@
 //!
 //! Only tags say what a restore has left, because its record may be on another computer, or gone.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, RENEWED_WITHIN, Source};
 use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
@@ -16,7 +17,7 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::roots::Roots;
+use super::roots::{Roots, SAME_CLUSTER_WITHIN};
 use crate::catalog::is_rollback_of_main;
 
 /// What a person or the daily run has asked for.
@@ -164,8 +165,7 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     items.retain(|item| request.only.as_ref().is_none_or(|only| only.contains(&item.id)));
     let roots = Roots::new(facts.snapshots, facts.policies);
     if request.is_deleted {
-        keep_keys(&mut items, &roots, facts.snapshots);
-        return Decision::Prune(items);
+        return keep_keys(&mut items, &roots, facts).map_or_else(Decision::Read, |()| Decision::Prune(items));
     }
     if request.keeps_promises() {
         keep(&mut items, PruneReason::Retained, facts.promised.iter().cloned().map(Resource::Snapshot));
@@ -195,7 +195,9 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
         keep(&mut items, PruneReason::OtherCluster, resources(roots.before(at)));
     }
     keep(&mut items, PruneReason::Unreadable, of_unreadable_volumes(&going, facts.snapshots));
-    keep_keys(&mut items, &roots, facts.snapshots);
+    if let Err(unread) = keep_keys(&mut items, &roots, facts) {
+        return Decision::Read(unread);
+    }
     if facts.keys_written_at.is_err() {
         keep(&mut items, PruneReason::KeysUnknown, resources(roots.all()));
     }
@@ -314,18 +316,51 @@ fn origin(snapshot: &Snapshot, cluster: &ClusterName, policies: &Policies) -> Op
 }
 
 /// Keeps the keys of each volume of `main` of which a snapshot stays. Those of the other volumes go last.
-fn keep_keys<'a>(items: &mut [Item], roots: &Roots<'a>, snapshots: &'a [Snapshot]) {
+///
+/// A node that couldn't boot has no keys, so the run in which etcd last worked stays too. `Err` is a backup to read.
+fn keep_keys<'a>(items: &mut [Item], roots: &Roots<'a>, facts: &Facts<'a>) -> Result<(), Backup> {
     let is_of_main = |one: &&Snapshot| one.may_be_of_main() || is_rollback_of_main(one);
     let with_data =
-        snapshots.iter().filter(is_of_main).filter(|one| !one.is_copy() && one.state != SnapshotState::Error);
+        facts.snapshots.iter().filter(is_of_main).filter(|one| !one.is_copy() && one.state != SnapshotState::Error);
     let going = deleted(items);
     let staying = with_data.clone().filter(|one| !going.contains(&Resource::Snapshot(one.id.clone())));
-    keep(items, PruneReason::Keys, resources(roots.of_volumes(staying)));
-    let of_all = BTreeSet::from_iter(resources(roots.of_volumes(with_data)));
+    keep(items, PruneReason::Keys, resources(roots.of_volumes(staying.clone())));
+    for last in last_with_data(staying, facts) {
+        let earlier = roots.until(last.at + SAME_CLUSTER_WITHIN);
+        match facts.backups.metadata(&last) {
+            Some(data) => keep(items, PruneReason::Keys, resources(roots.last_run(worked_until(&last, data, facts)))),
+            None if facts.backups.is_unreadable(&last) => keep(items, PruneReason::KeysUnknown, resources(earlier)),
+            None if !deleted(items).is_disjoint(&resources(earlier).collect()) => return Err(last),
+            None => {}
+        }
+    }
+    let mut of_all = BTreeSet::from_iter(resources(roots.of_volumes(with_data.clone())));
+    for last in last_with_data(with_data, facts) {
+        let run = facts.backups.metadata(&last).map(|data| roots.last_run(worked_until(&last, data, facts)));
+        of_all.extend(resources(run.unwrap_or_default()));
+    }
     for item in items.iter_mut() {
         item.waits_for_others = item.is_deleted() && of_all.contains(&item.id);
     }
     items.sort_by_key(|item| item.waits_for_others);
+    Ok(())
+}
+
+/// For each volume of these snapshots, the backup that shows when etcd last worked on it.
+///
+/// That is its newest one that isn't damaged. For a volume that is in use, the chosen backup saves a read.
+fn last_with_data<'a>(snapshots: impl Iterator<Item = &'a Snapshot>, facts: &Facts) -> Vec<Backup> {
+    let completed = snapshots.filter(|one| one.state == SnapshotState::Completed).map(Backup::of_snapshot);
+    let undamaged = completed.filter(|one| !facts.backups.is_damaged(one));
+    let last = undamaged.sorted_by_key(|one| Reverse(one.at)).unique_by(|one| one.source.clone());
+    let is_in_use = |one: &Backup| matches!((&facts.state, &one.source), (ClusterState::InUse { volumes, .. }, Source::Volume(id)) if volumes.contains(id));
+    last.map(|one| facts.chosen.filter(|_| is_in_use(&one)).cloned().unwrap_or(one)).collect()
+}
+
+/// The latest time at which a node's snapshot may have begun while etcd worked. Those of a run begin one by one.
+fn worked_until(backup: &Backup, data: &BackupMetadata, facts: &Facts) -> Timestamp {
+    let changed_at = facts.backups.changed_at(backup, data);
+    if changed_at + RENEWED_WITHIN < backup.at { changed_at } else { backup.at + SAME_CLUSTER_WITHIN }
 }
 
 fn resources(snapshots: Vec<&Snapshot>) -> impl Iterator<Item = Resource> {
@@ -338,10 +373,10 @@ fn resources(snapshots: Vec<&Snapshot>) -> impl Iterator<Item = Resource> {
 fn next_to_read(going: &Backups) -> Option<&Backup> {
     let by_volume = going.all.iter().into_group_map_by(|backup| &backup.source);
     by_volume.into_iter().sorted().find_map(|(_, mut backups)| {
-        if backups.iter().any(|backup| is_unreadable(backup, going)) {
+        if backups.iter().any(|backup| going.is_unreadable(backup)) {
             return None;
         }
-        backups.retain(|backup| !matches!(going.known.get(&backup.id), Some(Verification::Damaged(_))));
+        backups.retain(|backup| !going.is_damaged(backup));
         let mut ends = [*backups.first()?, *backups.last()?].into_iter();
         let is_change = |later: &Backup, earlier: &Backup| {
             going.metadata(later).zip(going.metadata(earlier)).is_some_and(|(one, other)| one.is_other_cluster(other))
@@ -369,7 +404,7 @@ fn last_of_other_clusters(going: &Backups, present: &BackupMetadata) -> Vec<Back
 /// The volumes with a backup that can't be read, and all their snapshots. It is unknown whose data they have.
 fn of_unreadable_volumes(going: &Backups, snapshots: &[Snapshot]) -> Vec<Resource> {
     let mut found = Vec::new();
-    for backup in going.all.iter().filter(|backup| is_unreadable(backup, going)) {
+    for backup in going.all.iter().filter(|backup| going.is_unreadable(backup)) {
         if let Source::Volume(volume) = &backup.source {
             let of_volume = snapshots.iter().filter(|snapshot| snapshot.volume_id == *volume);
             found.extend(of_volume.map(|snapshot| Resource::Snapshot(snapshot.id.clone())));
@@ -377,10 +412,6 @@ fn of_unreadable_volumes(going: &Backups, snapshots: &[Snapshot]) -> Vec<Resourc
         }
     }
     found
-}
-
-fn is_unreadable(backup: &Backup, backups: &Backups) -> bool {
-    matches!(backups.known.get(&backup.id), Some(Verification::Unreadable(_)))
 }
 
 fn resource(backup: &Backup) -> Option<Resource> {

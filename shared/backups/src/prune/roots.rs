@@ -11,7 +11,7 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
 /// It takes longer than this to delete a cluster and create it again.
-const SAME_CLUSTER_WITHIN: SignedDuration = SignedDuration::from_mins(5);
+pub const SAME_CLUSTER_WITHIN: SignedDuration = SignedDuration::from_mins(5);
 
 /// The completed snapshots that our policy has taken of the disks of control-plane nodes, oldest first.
 pub struct Roots<'a>(Vec<&'a Snapshot>);
@@ -38,6 +38,19 @@ impl<'a> Roots<'a> {
     /// The last ones from before this time.
     pub fn before(&self, at: Timestamp) -> Vec<&'a Snapshot> {
         self.with_other_disks(self.0.iter().rfind(|one| one.started < at))
+    }
+
+    pub fn until(&self, at: Timestamp) -> Vec<&'a Snapshot> {
+        self.0[..self.0.partition_point(|one| one.started <= at)].to_vec()
+    }
+
+    /// Those of all nodes from the last run that began at this time or before.
+    pub fn last_run(&self, at: Timestamp) -> Vec<&'a Snapshot> {
+        let Some(last) = self.until(at).pop() else { return Vec::new() };
+        let is_of_run = |one: &&&Snapshot| {
+            one.schedule() == last.schedule() && one.started.duration_since(last.started).abs() <= TAKEN_TOGETHER
+        };
+        self.0.iter().filter(is_of_run).flat_map(|one| self.with_other_disks(Some(one))).collect()
     }
 
     /// Those with the keys of each volume that these snapshots of `main` are of.

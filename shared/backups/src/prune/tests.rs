@@ -371,7 +371,7 @@ fn keys_stay_with_their_data() {
         (|it| disk(disk(roots(it), "b22", 22), "b21", 21).orphan(), "23 22 b22 orphan 20 1:Retained 21 b21"),
         (|it| disk(roots(it), "b22", 22).orphan(), "23 orphan 20 1:Retained 22 b22 21"),
         (|it| roots(it).snapshot("x", "other", 21, &format!("{ROOT} Name=b")).orphan(), {
-            "23 22 21 orphan 20 1:Retained x"
+            "23 22 orphan 20 1:Retained 21 x"
         }),
         (|it| roots(it).set(|it| it.keys_written_at = Ok(Some(NOW - days(21)))), "23 22:OtherCluster 21 20 1:Retained"),
         (|it| roots(it).orphan().set(|it| it.keys_written_at = Err(AwsError::transient("s3:ListBucket", "503"))), {
@@ -381,6 +381,32 @@ fn keys_stay_with_their_data() {
             |it| roots(it.deleted()).with_flag_deleted().orphan().lock("orphan"),
             "23 22 21:Keys orphan:Locked 20 1:Recent",
         ),
+    ]);
+}
+
+#[test]
+fn all_nodes_of_the_last_run_in_which_etcd_worked_stay() {
+    /// The node `b` has been replaced by `c`, which couldn't boot. etcd has stopped 51 days ago in `a`.
+    fn nodes(world: &mut World, letter: char) -> &mut World {
+        for (node, age_days) in [("a", 52), ("b", 52), ("a", 51), ("b", 51), ("c", 22), ("c", 21)] {
+            world.snapshot(&format!("{node}{age_days}"), node, age_days, &format!("{ROOT} Name={node}"));
+        }
+        world.snapshot("1", "next", 0, ROOT).orphan().having(letter)
+    }
+    const KEPT: &str = "a52 b52 a51:Keys b51:Keys c22 c21:Keys orphan:Locked 1:Retained";
+    check(&[
+        (|it| nodes(it, 'a').lock("orphan"), KEPT),
+        (|it| nodes(it, 'A').lock("orphan"), "a52 b52 a51 b51 c22 c21:Keys orphan:Locked 1:Retained"),
+        (|it| nodes(it, 'a'), "a52 b52 c22 orphan 1:Retained a51 b51 c21"),
+        (|it| nodes(it, 'x').lock("orphan").snapshot("own", "gone", 51, MEMBER), {
+            "a52 b52 a51:Keys b51:Keys own:NotOurs c22 c21:Keys orphan:Locked 1:Retained"
+        }),
+        (|it| nodes(it, '!').lock("orphan"), {
+            "a52:KeysUnknown b52:KeysUnknown a51:KeysUnknown b51:KeysUnknown c22:KeysUnknown c21:Keys orphan:Locked 1:Retained"
+        }),
+        (|it| nodes(it.deleted(), 'a').with_flag_deleted().lock("orphan"), {
+            "a52 b52 a51:Keys b51:Keys c22 c21:Keys orphan:Locked 1:Recent"
+        }),
     ]);
 }
 

@@ -212,14 +212,13 @@ impl NoBackup {
             Selector::At(at) => format!(" from {at} or before"),
             Selector::Latest => String::new(),
         };
-        let is_elsewhere = |warning: &StateStoreWarning| matches!(warning, StateStoreWarning::BackupsElsewhere(name, _) if name.is_main());
         if self.has_only_history {
             format!("{cluster} only has backups from before its deletion. To use one, name it with --backup.")
         } else if self.has_unreadable {
             format!("Backups of {cluster} can't be read, so no good backup{when} was found.")
         } else if self.lacks_state_store
             || self.state_store_failure.is_some()
-            || self.state_store_warnings.iter().any(is_elsewhere)
+            || self.state_store_warnings.iter().any(StateStoreWarning::hides_backups)
         {
             format!("The snapshots of {cluster} have no good backup{when}, and it is unknown whether kops has one.")
         } else {

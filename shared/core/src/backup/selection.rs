@@ -71,6 +71,12 @@ impl Backups {
         self.all.iter().filter_map(|backup| Some((backup, self.metadata(backup)?)))
     }
 
+    /// The good backup with the latest state of the accepted cluster, of those that were read.
+    pub fn newest_accepted(&self, now: Timestamp) -> Option<Candidate<'_>> {
+        let accepted = self.good().filter(|(backup, _)| !backup.is_from_future(now) && !self.is_foreign(backup));
+        accepted.max_by_key(|(backup, data)| (data.state_at(backup.at), backup.at))
+    }
+
     /// Whether a backup is completed, and nobody has tried to read it.
     pub fn is_unread(&self, backup: &Backup) -> bool {
         !backup.is_pending && !self.known.contains_key(&backup.id)
@@ -88,6 +94,10 @@ impl Backups {
 
     pub fn is_damaged(&self, backup: &Backup) -> bool {
         matches!(self.known.get(&backup.id), Some(Verification::Damaged(_)))
+    }
+
+    pub fn is_unreadable(&self, backup: &Backup) -> bool {
+        matches!(self.known.get(&backup.id), Some(Verification::Unreadable(_)))
     }
 
     /// Whether an attempt to read a backup has failed.

@@ -124,9 +124,16 @@ pub enum NoReplay {
     Pending(BackupId),
     /// The logs of these snapshots can't be used, each for a reason.
     Failed(Truncated<(BackupId, String), 3>),
+    /// A restore has been applied although a snapshot might have had the log later.
+    NotAwaited,
 }
 
 impl NoReplay {
+    /// Whether a later plan may have the log.
+    pub fn may_end(&self) -> bool {
+        matches!(self, Self::OnlyOnVolumes | Self::Pending(_))
+    }
+
     /// One or more sentences.
     pub fn text(&self, cluster: &ClusterName, shell: &Shell) -> Advice {
         match self {
@@ -136,6 +143,7 @@ impl NoReplay {
             )
             .command(shell.etcd_backup("backup", cluster)),
             Self::NoSnapshot => "There is no later snapshot, and only snapshots have etcd's log.".into(),
+            Self::NotAwaited => "No completed snapshot had etcd's log of that time when the plan was made.".into(),
             Self::Pending(id) => {
                 advice!("EC2 is still writing the snapshot {id}, which has etcd's log. Try again in a few minutes.")
             }

@@ -93,7 +93,6 @@ fn health_with(volumes: &[Volume], backups: &Backups, state_store: &StateStore) 
         etcd: &Cluster::find(name, volumes, []),
         nodes: &[("i-1".into(), node)].into(),
         last_members: &[],
-        listed_members: &[],
         has_groups: true,
         state_store,
         backups,

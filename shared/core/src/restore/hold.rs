@@ -43,12 +43,27 @@ pub enum Hold {
     Damaged(Timestamp, Timestamp),
     #[error("the volume {0} of main still exists, although it has lost its tags")]
     Untagged(VolumeId),
-    #[error("a keyset is gone from the state store, so new control-plane nodes may not boot")]
+    #[error("the state store lacks a keyset of the cluster, so new control-plane nodes may not work")]
     KeysetsMissing,
     #[error("this computer's clock is behind that of AWS, so the plan ignores the newest backups")]
     ClockBehind,
     #[error("etcd may have been emptied before this backup, and the older ones can't be read")]
     MayBeEmptied,
+    /// One of too few volumes that are left of `main`. No snapshot from after etcd stopped was read.
+    #[error("the volume {0} of main may have newer data than any backup")]
+    Survivor(VolumeId),
+    #[error("no completed snapshot has etcd's log of that time yet")]
+    LogNotTaken,
+    #[error("the cluster's old data may be in a copy of a snapshot")]
+    OlderCopies,
+    #[error("the data is faulty or damaged, so the API server may not work")]
+    Faulty,
+    #[error("the backup is from a newer version than the control-plane nodes will start")]
+    NewerVersion,
+    #[error("the API server may lack a key that the backup is encrypted with")]
+    EncryptionKey,
+    #[error("the autoscaling groups launch too few control-plane nodes for a quorum")]
+    NoCapacity,
 }
 
 impl Hold {

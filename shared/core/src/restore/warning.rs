@@ -82,22 +82,23 @@ impl Warning {
         }
     }
 
-    /// Whether this warning of a plan is no longer true when its restore has reached this stage.
+    /// What is still true of this warning of a plan when its restore has reached this stage.
     ///
     /// A drill keeps the warnings about its backup, because it doesn't change the cluster. But it never takes over an
     /// unfinished restore, and if it has passed, the KMS key works.
-    pub fn is_outdated_in(&self, stage: Stage, is_drill: bool) -> bool {
-        match self {
+    pub fn in_stage(&self, stage: Stage, is_drill: bool) -> Option<Self> {
+        let is_restored = stage == Stage::Done && !is_drill;
+        let is_outdated = match self {
+            Self::Backup(BackupWarning::NoReplay(at, why)) if is_restored && why.may_end() => {
+                return Some(Self::Backup(BackupWarning::NoReplay(*at, NoReplay::NotAwaited)));
+            }
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
-            Self::Backup(
-                BackupWarning::OtherCluster { .. }
-                | BackupWarning::NoReplay(_, NoReplay::OnlyOnVolumes | NoReplay::Pending(_)),
-            ) => stage == Stage::Done && !is_drill,
+            Self::Backup(BackupWarning::OtherCluster { .. }) | Self::AcceptedUnreadable => is_restored,
             Self::KeyUnusable(..) => stage == Stage::Done,
-            Self::AcceptedUnreadable => stage == Stage::Done && !is_drill,
             Self::AlreadyRestored(..) | Self::SameBackup(_) => true,
             _ => false,
-        }
+        };
+        (!is_outdated).then(|| self.clone())
     }
 
     /// The warning for people. `event` has the options of the plan.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_store::{BACKUPS, BackupStoreProblem};
 use super::deletion::LostFiles;
-use super::keys::MissingKeysets;
+use super::keys::{ENCRYPTION_CONFIG, MissingKeysets};
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::error::AwsError;
@@ -66,7 +66,7 @@ impl StateStoreError {
                 lost.next_step()
             ),
             Self::BackupStore(problem) => Advice::from(problem.message()).and(problem.next_step(shell)),
-            Self::KeysetsMissing(missing) => missing.text().and("If kops no longer uses them, make a new plan."),
+            Self::KeysetsMissing(missing) => missing.text().and("If that was on purpose, make a new plan."),
             Self::EtcdNotStarted => advice!(
                 "kops has just created {cluster}, and its first start of etcd would empty the restored data. Wait \
                  until etcd has started, and try again:"
@@ -90,15 +90,24 @@ pub enum StateStoreWarning {
     CopyRead(S3Prefix, String),
     CopyWithoutBackups(S3Prefix, String),
     OriginalUnread(S3Prefix, AwsError),
+    EncryptionConfigUnknown(AwsError),
 }
 
 impl StateStoreWarning {
     /// The error of AWS, if that is the reason.
     pub fn aws_error(&self) -> Option<&AwsError> {
         match self {
-            Self::Unread(error) | Self::PrivateKeysUnknown(error) | Self::SpecUnread(Some(error)) => Some(error),
+            Self::Unread(error)
+            | Self::PrivateKeysUnknown(error)
+            | Self::SpecUnread(Some(error))
+            | Self::EncryptionConfigUnknown(error) => Some(error),
             _ => None,
         }
+    }
+
+    /// Whether kops keeps its backups of `main` in a place that may not be read.
+    pub fn hides_backups(&self) -> bool {
+        matches!(self, Self::BackupsElsewhere(name, _) if name.is_main())
     }
 
     pub fn text(&self, shell: &Shell) -> Advice {
@@ -108,6 +117,9 @@ impl StateStoreWarning {
             }
             Self::PrivateKeysUnknown(error) => {
                 advice!("It is unknown whether new control-plane nodes can boot, because {error}")
+            }
+            Self::EncryptionConfigUnknown(error) => {
+                advice!("It is unknown whether the state store has {ENCRYPTION_CONFIG}, because {error}")
             }
             Self::SpecUnread(error) => advice!(
                 "kops's file cluster-completed.spec is ignored, because {}",

@@ -17,6 +17,8 @@ pub struct Spec {
     /// The URL of the cluster's folder in the state store for which kops wrote the spec.
     #[serde(default, deserialize_with = "non_empty")]
     pub config_base: Option<String>,
+    #[serde(default, deserialize_with = "non_empty")]
+    secret_store: Option<String>,
     /// For example `1.34.3`. It may also be a URL.
     pub kubernetes_version: Option<String>,
     pub etcd_clusters: Vec<EtcdClusterSpec>,
@@ -185,6 +187,15 @@ impl Spec {
     /// Whether the API server gets keys for encrypted objects, from kops or from a file of the user.
     pub fn has_encryption(&self) -> bool {
         self.encryption_config || self.api_server.as_ref().is_some_and(|api| api.encryption_provider_config.is_some())
+    }
+
+    /// Whether control-plane nodes get those keys from the folder `secrets` of the cluster.
+    pub fn needs_encryption_config(&self) -> bool {
+        let is_usual = |url: &String| {
+            let parent = url.trim_end_matches('/').strip_suffix("/secrets");
+            parent == self.config_base.as_deref().map(|base| base.trim_end_matches('/'))
+        };
+        self.encryption_config && self.secret_store.as_ref().is_none_or(is_usual)
     }
 
     pub fn etcd_cluster(&self, name: &EtcdClusterName) -> Option<&EtcdClusterSpec> {
