@@ -46,7 +46,7 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
     empty_etcd(aws, cluster, "a")
     stack.run(minutes=30)
     replaced = aws.messages[-1]["message"]
-    assert "is missing in the state store" in missing and "may have been replaced" in replaced
+    assert "is missing in the state store" in missing and "may have lost its data" in replaced
     check = blocks(ALERTS, "not_restorable")[0].strip()
     assert check in missing.splitlines() and check in replaced.splitlines()
     for text in (missing, replaced, section(ALERTS, "not_restorable").replace("`", "")):
@@ -78,7 +78,7 @@ def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members)
     before = uids(aws, cluster)
     empty_etcd(aws, cluster, members)
     [page] = stack.run(minutes=30)
-    assert page.startswith("CRITICAL") and "may have been replaced by an empty one" in stack.text
+    assert page.startswith("CRITICAL") and "has no namespace kube-system" in stack.text
 
     # Meanwhile, the daily check reads the empty etcd.
     assert not [subject for subject in stack.run(hours=3) if subject.startswith("RESOLVED")]
@@ -89,9 +89,7 @@ def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members)
 
 
 @pytest.mark.parametrize("members", cases(["a"], ["abc"]))
-def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
-    assert "4.5 hours" in told_after("new backups are damaged, empty or stale")
-    [words] = re.findall(r'\| "(.*?)", for the snapshots of most members', section(ALERTS, "not_restorable"))
+def test_without_a_state_store_it_is_critical_and_the_data_comes_back(aws, members):
     aws.advance(hours=21)
     stack = Stack(aws, STATE_STORE="none")
     cluster = stack.add_cluster(control_plane_nodes=len(members))
@@ -99,11 +97,11 @@ def test_without_a_state_store_it_warns_and_the_data_comes_back(aws, members):
     assert stack.run(minutes=30) == []
     before = uids(aws, cluster)
     empty_etcd(aws, cluster, members)
-    [warning] = stack.run(hours=2, minutes=30)
-    assert warning.startswith("WARNING")
-    [finding] = [found for found in stack.audits[-1]["findings"] if found["kind"] == "not_restorable"]
-    assert finding["message"].count(words) == len(members)
-    assert stack.run(hours=2)[-1] == f"CRITICAL: no good new backups for {NAME}"
+    assert stack.run(hours=2, minutes=30) == [f"CRITICAL: data may be lost for {NAME}"]
+    assert (
+        stack.run(hours=2) == [f"CRITICAL: data may be lost for {NAME}"]
+        and ": reminder:" in aws.messages[-1]["subject"]
+    )
 
     assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done" and uids(aws, cluster) == before
 

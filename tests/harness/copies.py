@@ -53,6 +53,10 @@ class Data:
     is_full: bool = False
     # "protobuf", "prefix" or "json" flips a bit in an object. "pages" damages the database of a volume.
     broken: str = ""
+    # The revision at which `kube-system` was created.
+    installed: int = 2
+    # Members whose entries from before a restore by hand are still in the database.
+    zombies: str = ""
 
 
 def emptied(at: datetime, **others: Any) -> Data:
@@ -104,9 +108,11 @@ class Backups:
     def _database(self, data: Data) -> bytes:
         objects, ids, path = _objects(data), _member_ids(data.etcd), self._directory / "db"
         writer = _Writer(path, first_revision=data.revision + 1 - len(objects))
+        writer.created[b"/registry/namespaces/kube-system"] = data.installed
         writer.add(objects.items())
+        listed = [*ids.items(), *((name, ord(name)) for name in data.zombies)]
         writer.finish(
-            members={b"%x" % id: json.dumps({"id": id, "name": f"etcd-{name}"}).encode() for name, id in ids.items()},
+            members={b"%x" % id: json.dumps({"id": id, "name": f"etcd-{name}"}).encode() for name, id in listed},
             alarm={message((1, ids[name]), (2, _CORRUPT)): b"" for name in data.corrupt}
             | ({message((1, ids["a"]), (2, _NOSPACE)): b""} if data.is_full else {}),
         )

@@ -7,6 +7,7 @@ Each cluster is created with sound data on its volumes (`sound_image`). Tests ca
 """
 
 import gzip
+import hashlib
 import os
 import re
 import shutil
@@ -20,10 +21,8 @@ from typing import Any
 
 import zstandard
 
-from harness.lambda_runtime import ROOT
-
-FIXTURES = ROOT / "tests/fixtures"
-_UNPACKED = ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "etcd-images"
+FIXTURES = Path(__file__).parents[1] / "fixtures"
+_UNPACKED = Path(__file__).parents[2] / os.environ.get("CARGO_TARGET_DIR", "target") / "etcd-images"
 # The beginning of a ClusterRole's record in the database: its key, its revisions and version, and the size of its
 # value.
 _CLUSTER_ROLE = re.compile(
@@ -166,6 +165,25 @@ def with_other_uid(image: Path | str, directory: Path, number: int) -> Path:
                 os.pwrite(file.fileno(), page.replace(uid, b"%08x" % number + uid[8:]), at)
     assert uid_on(copy) != uid
     return copy
+
+
+def with_new_member_id(image: str, member: str) -> Path:
+    """A copy in which a member such as `c` has joined again. Its id is one higher, and the log isn't changed."""
+    entry = re.compile(rb'([0-9a-f]{15,16})\{"id":(\d+)(,[^{}]*"name":"etcd-%s")' % member.encode())
+
+    def raised(old: re.Match[bytes]) -> bytes:
+        return b'%0*x{"id":%d%s' % (len(old[1]), int(old[2]) + 1, int(old[2]) + 1, old[3])
+
+    def make(directory: Path) -> None:
+        copy = directory / Path(image).name
+        subprocess.run(["cp", "--sparse=always", image, copy], check=True)
+        with copy.open("r+b") as file:
+            for at, page in _pages(copy):
+                if entry.search(page):
+                    os.pwrite(file.fileno(), entry.sub(raised, page), at)
+
+    digest = hashlib.sha256(f"{image} {os.stat(image).st_mtime_ns} {member}".encode()).hexdigest()
+    return _make(f"joined-{digest[:16]}", make) / Path(image).name
 
 
 def uid_on(image: Path | str) -> bytes:

@@ -200,12 +200,14 @@ class _Writer:
         self.file = path.open("w+b")
         self.file.seek(2 * PAGE)
         self.revisions = itertools.count(first_revision)
+        # The keys that were created at an earlier revision than that of their change.
+        self.created: dict[bytes, int] = {}
         # The first name and the number of each page of the bucket `key`.
         self._pages: list[tuple[bytes, int]] = []
 
     def add(self, changes: Iterable[Change]) -> None:
         self.add_records(
-            (revision, b"", message((1, key), (2, revision), (3, revision), (4, 1), (5, value)))
+            (revision, b"", message((1, key), (2, self.created.get(key, revision)), (3, revision), (4, 1), (5, value)))
             if value
             else (revision, b"t", message((1, key)))
             for (key, value), revision in zip(changes, self.revisions, strict=False)

@@ -209,6 +209,9 @@ def test_a_snapshot_that_cannot_be_deleted_holds_up_no_other_and_is_reported(aws
     aws.invoke("audit", {"alert": "changes"})
     assert len(snapshots_of(aws, root)) == 1
     assert "Deleted: 1 root snapshot\nNot deleted, because ec2:DeleteSnapshot" in aws.command("report").stdout
+    aws.settings["DELETE_ROOT_SNAPSHOTS"] = "false"
+    stack.run(minutes=30)
+    assert "Not deleted" not in aws.command("report").stdout
 
 
 @pytest.mark.slow

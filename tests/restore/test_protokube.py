@@ -86,8 +86,9 @@ def test_a_cluster_with_protokube_from_the_migration_to_its_restore(aws, restore
     assert_runs_on(aws, cluster, cluster.volumes)
     assert {member: aws.ec2.volumes[id].snapshot_id for member, id in cluster.volumes.items()} == newest
     assert all(tags[member].items() <= aws.ec2.tags[id].items() for member, id in cluster.volumes.items())
-    assert stack.run(minutes=30) == []
+    assert stack.run(minutes=30) == [f"WARNING: {cluster.name} is back, with unverified data"]
     assert findings_of(stack.audits[-1], cluster) == {"warning not_restorable"}
+    assert "ended with unverified data" in aws.command("report").stdout
 
 
 def test_only_the_event_without_a_choice_copies(aws, cluster):

@@ -10,7 +10,6 @@ use etcd_backup_aws::function::{Invocation, is_from_aws};
 use etcd_backup_aws::sns::Alert;
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::{AwsError, Error};
-use etcd_backup_core::restore::Record;
 use etcd_backup_records::{REPORT, Records, RecordsError};
 use itertools::Itertools;
 use jiff::Timestamp;
@@ -133,8 +132,11 @@ impl Sender<'_> {
             return Ok(());
         }
         // Without its record, the report comes with each daily audit on Monday.
-        let mut record: Record<Timestamp> = self.records().read(REPORT).await.unwrap_or_default();
-        let (last, first_audit_at) = (record.latest().copied(), context.account.memory.of(&None).first_audit_at);
+        let read = self.records().read::<Timestamp>(REPORT).await;
+        let is_first = read.as_ref().is_ok_and(|record| record.version.is_empty());
+        let mut record = read.unwrap_or_default();
+        let first_audit_at = context.account.memory.of(&None).first_audit_at.filter(|_| is_first);
+        let last = record.latest().copied();
         if [last, last.or(first_audit_at)].into_iter().any(|since| weekly::is_due(since, context.now)) {
             let is_confirmed =
                 !self.results.has_any_critical() || listed.iter().any(|one| one.severity == Severity::Critical);

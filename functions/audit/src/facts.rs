@@ -5,7 +5,7 @@ mod data;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use etcd_backup_aws::dlm::Orphan;
+use etcd_backup_aws::dlm::{self, Orphan};
 use etcd_backup_core::cluster::{ResourceTags, Snapshot, Volume};
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::{ClusterName, MemberKey, SnapshotId, VolumeId};
@@ -55,6 +55,8 @@ pub struct Facts<'a> {
     recorded: HashMap<&'a SnapshotId, &'a ClusterName>,
     /// See [`Account::is_dlm_stopped`].
     pub is_dlm_stopped: bool,
+    /// See [`Account::is_taken_by_others`].
+    pub is_taken_by_others: bool,
 }
 
 impl<'a> Facts<'a> {
@@ -92,6 +94,7 @@ impl<'a> Facts<'a> {
             volumes,
             recorded: recorded.collect(),
             is_dlm_stopped: account.is_dlm_stopped(),
+            is_taken_by_others: account.is_taken_by_others(),
         }
     }
 
@@ -123,16 +126,25 @@ impl<'a> Facts<'a> {
     pub fn is_meant(&self, cluster: &AuditedCluster, key: &MemberKey) -> bool {
         let both = self.account.policy().zip(cluster.etcd.volumes.get(key));
         both.is_none_or(|(policy, volumes)| policy.is_adopted() || policy.targets(&volumes[0].tags))
+            && !self.has_other_policy(cluster, key)
+    }
+
+    /// Whether only somebody else's policy takes the snapshots of a member.
+    pub fn has_other_policy(&self, cluster: &AuditedCluster, key: &MemberKey) -> bool {
+        cluster.etcd.volumes.get(key).is_some_and(|volumes| self.account.other_policy_of(volumes[0]).is_some())
     }
 
     /// Whether DLM should take snapshots of a volume. If not, `policy_missing` or a finding about tags says why.
     pub fn is_served(&self, volume: &Volume) -> bool {
-        !self.is_dlm_stopped && self.settings.targets(&volume.tags)
+        match self.account.other_policy_of(volume) {
+            Some(other) => dlm::duplicate_keys(&other.details, &volume.tags).is_empty(),
+            None => !self.is_dlm_stopped && self.settings.targets(&volume.tags),
+        }
     }
 
     /// Whether there is neither a stack nor a DLM policy, as for a new user.
     pub fn is_unprepared(&self) -> bool {
-        self.settings.is_local() && self.account.working_policy().is_none()
+        self.settings.is_local() && self.account.policy().is_none() && !self.is_taken_by_others
     }
 
     /// Whether a new cluster has the name of one that is long gone, and the stack hasn't accepted its data yet.

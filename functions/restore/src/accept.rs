@@ -213,11 +213,23 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     let (cluster, shell) = (&catalog.cluster.clone(), context.shell);
     let (newest, doubtful) = match select::choose(catalog, &Selector::Latest).await {
         Ok(choice) => (Some(choice.opened.backup), None),
-        Err(BackupError::Doubtful(doubtful)) => (Some(doubtful.backup.clone()), Some(doubtful)),
+        Err(BackupError::Doubtful(mut doubtful)) => {
+            doubtful.backup = catalog.backups.loss(Timestamp::now()).map_or(doubtful.backup, |loss| loss.backup);
+            (Some(doubtful.backup.clone()), Some(doubtful))
+        }
         Err(BackupError::NoBackup(why)) if !why.has_unreadable => (None, None),
         Err(error) => return Err(error.into()),
     };
     let take_backup = advice!("Take one, and try again:").command(shell.etcd_backup("backup", cluster));
+    if let Some(loss) = catalog.backups.loss(Timestamp::now()).filter(|loss| !loss.has_kubernetes) {
+        let why = advice!("it has no good backup of its present etcd. {}", loss.text(cluster));
+        let later = advice!("If you are rebuilding it, wait until Kubernetes runs. Then take a backup, and try again:");
+        return Err(refusal(
+            ErrorKind::NoBackup,
+            cluster,
+            why.and(later).command(shell.etcd_backup("backup", cluster)),
+        ));
+    }
     let began_at = began_anew_at(catalog);
     let Some(newest) = newest.filter(|newest| Some(newest.at) >= began_at) else {
         let why = advice!("it has no good backup of its present etcd.").and(take_backup);
@@ -242,6 +254,13 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
         );
         return Err(refusal(ErrorKind::BackupDoubtful, cluster, why.and(take_backup)));
     }
+    if doubtful.is_some() && !catalog.backups.has_new_cluster(Timestamp::now()) {
+        let why = advice!(
+            "most of its members still have the accepted data, although the backup {} has another Kubernetes cluster.",
+            newest.id
+        );
+        return Err(refusal(ErrorKind::BackupDoubtful, cluster, why.topic("not_restorable")));
+    }
     let earlier = doubtful.as_ref().and_then(|doubtful| doubtful.earlier.as_ref());
     let before = catalog.backups.accepted_after_check(earlier, None);
     let mut accepted = Accepted { by_person_at: Some(Timestamp::now()), ..Accepted::new(newest.at, data) };
@@ -265,7 +284,8 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
         ),
     };
     let title = format!("the new data of {cluster} ({})", data.contents(newest.at));
-    let fingerprint = data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().join(","));
+    let fingerprint =
+        data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().chain(&data.installed_at_revision).join(","));
     Ok(Some(Change { cluster: Some(accepted.replacing(before)), keysets: None, fingerprint, title, summary }))
 }
 

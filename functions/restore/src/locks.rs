@@ -88,6 +88,8 @@ pub async fn lock(
         if is_under_way && gone_since.is_none() { Locked::TooEarly(latest_run + DUE_AFTER) } else { Locked::Done };
     // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
     let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
+    let by_dlm = catalog.snapshots.iter().filter(|one| one.may_be_of_main() && one.tags.contains_key(DLM_POLICY));
+    let last_by_dlm = by_dlm.filter(|one| one.is_usable()).map(|one| one.started).max();
     loop {
         let lockable = Lockable {
             backups: &catalog.backups.without_history(),
@@ -100,7 +102,7 @@ pub async fn lock(
             now: Timestamp::now(),
         };
         let long_lock = |snapshot| Locked::Long(LongLock { snapshot, at: Timestamp::now() });
-        let step = lockable.next_step();
+        let (step, has_lock_for_outage) = (lockable.next_step(), lockable.has_lock_for_outage(last_by_dlm));
         // A person may have locked the snapshot since the listing, and our lock could shorten theirs.
         // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
         if let LockStep::DailyLock { snapshot, .. } | LockStep::LongLock { snapshot, .. } = &step
@@ -108,6 +110,13 @@ pub async fn lock(
         {
             continue;
         }
+        let step = match step {
+            // The outage of DLM has its lock, and the snapshots by hand since then are no further loss.
+            LockStep::LongLock { .. } if has_lock_for_outage && gone_since.is_none() => {
+                if catalog.health().await?.lacks_data() { step } else { LockStep::Nothing }
+            }
+            step => step,
+        };
         match step {
             LockStep::Read(backup) => {
                 catalog.metadata(&backup).await?;

@@ -176,6 +176,9 @@ async fn attempt(
     keysets::note(context, &event.cluster, &keysets, &catalog.state_store).await;
     // Without the right state store, its backups can't be trusted, and a missing backup has a misleading reason.
     catalog.state_store.check_boot()?;
+    if matches!(purpose, Purpose::Check | Purpose::Watch { .. }) {
+        catalog.read_replacements().await;
+    }
     let read = match purpose {
         Purpose::Restore | Purpose::Drill | Purpose::Check => read_source(context, &mut catalog, event).await,
         Purpose::Watch { trusted_since } => watched_source(context, &mut catalog, event, trusted_since).await,

@@ -66,15 +66,16 @@ impl Report<'_> {
     /// The response about a check.
     pub fn of_check(self, check: &Check) -> CheckStatus {
         let cluster = &check.event.cluster;
-        let of_keysets = check.missing_keysets().map(|warning| warning.text(&check.event, self.shell));
-        let restorable = check.is_restorable().map(|is_restorable| is_restorable && of_keysets.is_none());
-        let problem = check.failure_text(self.shell).or(of_keysets);
+        let loss = check.loss().map(|warning| warning.text(&check.event, self.shell));
+        let restorable = check.is_restorable().map(|is_restorable| is_restorable && loss.is_none());
+        let problem = check.failure_text(self.shell).or(loss);
         let problem_type = check.outcome.as_ref().err().map(Problem::kind);
         let text = match (&problem, restorable) {
             (None, _) => format!("{cluster} can be restored."),
             (Some(problem), _) if problem_type == Some(ErrorKind::BackupDoubtful) => {
                 format!("{cluster} may have lost its data.\n{problem}")
             }
+            (Some(problem), _) if matches!(check.loss(), Some(Warning::Emptied(_))) => format!("{cluster}: {problem}"),
             (Some(problem), Some(_)) => format!("{cluster} can't be restored.\n{problem}"),
             (Some(problem), None) => format!("The check of {cluster} has failed.\n{problem}"),
         };

@@ -81,6 +81,7 @@ async fn attempt(
     {
         first = None;
     }
+    catalog.read_replacements().await;
     let backups = completed(&catalog.backups);
     let needs_check = check.is_none_or(|check| {
         let unseen = newest.as_ref().filter(|newest| was_unread || newest.at > check.began_at);
@@ -90,7 +91,8 @@ async fn attempt(
                 .is_some_and(|first| backups.disagreeing_sources() != Ok(None) || is_surprise(check, &backups, &first))
             || unseen.is_some_and(|newest| is_surprise(check, &backups, newest))
     });
-    let members = newest.as_ref().and_then(|newest| Some(backups.metadata(newest)?.members.clone()));
+    let data = newest.as_ref().and_then(|newest| backups.metadata(newest));
+    let members = data.map(|data| data.listed_members(catalog.volumes.iter()));
     let again_at = newest.map(|newest| {
         // Nobody remembers a failed attempt, so each review would repeat it.
         if backups.has_unreadable() { now + REPEATED_AFTER } else { next_read_at(&backups, &newest) }
@@ -170,7 +172,11 @@ fn is_surprise(check: &Check, backups: &Backups, newest: &Backup) -> bool {
             let plan = outcome.as_ref().ok();
             let alarm = plan.and_then(|plan| plan.metadata()?.alarm());
             let was_bad = plan.is_some_and(|plan| plan.bad_backups.backups().any(|bad| bad.source == newest.source));
+            // Without a UID, only data of the same etcd shows the next loss for certain.
+            let accepted = backups.accepted_cluster().and_then(|accepted| accepted.data.as_ref());
+            let is_new_etcd = accepted.is_some_and(|own| !data.can_compare_uid(own) && !data.is_same_etcd(own));
             backups.is_doubtful(newest)
+                || is_new_etcd
                 || data.fault.is_some()
                 || data.is_stale(newest.at)
                 || data.alarm() != alarm

@@ -85,6 +85,12 @@ impl Policy {
         targets(&self.details, tags)
     }
 
+    /// Whether it takes snapshots of a volume that a restore finds, because they get the volume's tags.
+    pub fn backs_up(&self, tags: &Tags) -> bool {
+        let copies_tags = self.details.schedules().iter().any(|schedule| schedule.copy_tags() == Some(true));
+        self.state == ENABLED && self.targets(tags) && copies_tags
+    }
+
     /// Whether the policy has our tag. Only then may a scheduled run change it.
     pub fn is_adopted(&self) -> bool {
         is_ours(self.tags.get(MANAGED_BY.0))
@@ -207,7 +213,7 @@ pub fn pairs(tags: &[Tag]) -> BTreeSet<(String, String)> {
 pub struct Policies {
     /// Those with our tag or our description. The first one is ours: the oldest with our tag, or else the oldest.
     pub ours: Vec<Policy>,
-    /// All other policies for volumes. They are only read if ours takes no snapshots.
+    /// All other policies for volumes. [`policies`] only reads them if ours takes no snapshots.
     pub others: Vec<Policy>,
     /// The ids of all policies in the Region, of whichever type.
     pub ids: BTreeSet<String>,

@@ -11,7 +11,7 @@ use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, VolumeState, by_member};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
-use etcd_backup_core::health::{Health, Observation};
+use etcd_backup_core::health::{Health, Observation, unread_replacements};
 use etcd_backup_core::ids::{BackupId, ClusterName, MAIN, MemberKey, SnapshotId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
@@ -274,6 +274,18 @@ impl<'a> Catalog<'a> {
         Ok(self.backups.metadata(backup))
     }
 
+    /// Reads the snapshots that may show that a member of another etcd cluster than `main` has joined again.
+    ///
+    /// No restore needs them, so a failure only leaves that open.
+    pub async fn read_replacements(&mut self) {
+        let etcd = Cluster::find(&self.cluster, &self.volumes, &self.snapshots);
+        for snapshot in unread_replacements(&etcd, &self.backups) {
+            if self.read_only(&snapshot).await.is_err() || self.backups.is_unreadable(&snapshot) {
+                self.backups.known.remove(&snapshot.id);
+            }
+        }
+    }
+
     /// Reads a backup, and remembers the verification.
     ///
     /// # Errors
@@ -384,9 +396,11 @@ impl<'a> Catalog<'a> {
     /// Remembers a verification. Forgets those of backups that no longer exist, and the oldest if there is no room.
     async fn remember(&mut self, read: &BackupId) {
         let known = &self.backups.known;
-        let maybe_unlisted = self.remembered.iter().filter(|_| self.state_store.failure.is_some());
+        let is_unlisted = self.state_store.failure.is_some() || self.state_store.backups_elsewhere().is_some();
+        let maybe_unlisted = self.remembered.iter().filter(|_| is_unlisted);
+        let others = Vec::from_iter(self.snapshots.iter().map(|snapshot| BackupId::Snapshot(snapshot.id.clone())));
         let needed = worth_remembering(&self.backups, Timestamp::now());
-        let ids = iter::once(read).chain(needed).chain(maybe_unlisted).unique();
+        let ids = iter::once(read).chain(needed).chain(&others).chain(maybe_unlisted).unique();
         let mut kept = BTreeMap::new();
         let mut bytes = 0;
         for (id, verification) in ids.filter_map(|id| known.get_key_value(id)) {

@@ -21,6 +21,9 @@ use crate::error::{OpenError, run_blocking};
 use crate::file::{self, Hasher, unpack_kops_backup};
 use crate::state_store::etcd_version;
 
+/// The key of the namespace that each Kubernetes cluster has.
+pub(crate) const KUBE_SYSTEM: &[u8] = b"/registry/namespaces/kube-system";
+
 /// A good backup, on the disk.
 #[derive(Debug)]
 pub struct OpenBackup {
@@ -117,6 +120,7 @@ pub(crate) fn examine(backup: Backup, file: File, sha256: String, info: VolumeIn
         member_ids: summary.member_ids.clone(),
         revision: summary.revision,
         kubernetes_id: contents.kubernetes_id.clone(),
+        installed_at_revision: if contents.kubernetes_id.is_none() { database.created_at(KUBE_SYSTEM)? } else { None },
         kubernetes_version: kubernetes_version(&contents),
         namespaces: contents.namespaces,
         pods: contents.pods,

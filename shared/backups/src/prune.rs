@@ -73,7 +73,7 @@ impl Leftovers {
             let facts = Facts {
                 state: health.state().clone(),
                 has_unfinished_restore: recorded.has_unfinished_restore,
-                chosen,
+                chosen: chosen.filter(|_| catalog.backups.loss(request.now).is_none()),
                 backups: &catalog.backups,
                 policies: &self.policies,
                 volumes: &self.volumes,

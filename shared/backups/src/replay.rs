@@ -19,7 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::ebs_reader::EbsReader;
 use crate::error::{OpenError, run_blocking};
 use crate::file::sha256;
-use crate::open::{OpenBackup, SnapshotCopy, examine};
+use crate::open::{KUBE_SYSTEM, OpenBackup, SnapshotCopy, examine};
 
 /// After this many failures, no more snapshots are tried. That is two for each of three members.
 const FAILURES_MAX: usize = 6;
@@ -149,7 +149,7 @@ impl Replay {
             let file = tempfile::tempfile()?;
             let is_needed = selection.needs();
             // Without this namespace, a database counts as damaged.
-            let is_kept = |key: &[u8]| is_needed(key) || key == b"/registry/namespaces/kube-system";
+            let is_kept = |key: &[u8]| is_needed(key) || key == KUBE_SYSTEM;
             history.write_database(history.live_at(revision).filter(|one| is_kept(&one.key)), revision, &file)?;
             drop(history);
             let sha256 = sha256(&file)?;

@@ -83,7 +83,8 @@ pub async fn from_file(catalog: &mut Catalog<'_>, path: &str) -> Result<Choice, 
     // The disk may only have room for the file and the new database.
     catalog.kept = None;
     let ids = own.kubernetes_id.as_ref().zip(present.kubernetes_id.as_ref());
-    let is_same = ids.map_or(own.is_same_etcd(&present), |(own, present)| own == present);
+    let is_same =
+        ids.map_or(own.is_same_etcd(&present) && !own.is_other_cluster(&present), |(own, present)| own == present);
     let warnings = [
         (!is_same).then_some(BackupWarning::OtherCluster { is_certain: ids.is_some() }),
         own.fault.map(BackupWarning::Faulty),
@@ -251,7 +252,8 @@ async fn doubts(
     let mut warnings = match find_loss(catalog, backup, selector.at()).await? {
         Some(doubtful) if selector.at().is_none() => {
             let lacks_data = catalog.health().await.map_or(!catalog.has_volumes, |health| health.lacks_data());
-            return Err(BackupError::Doubtful(Doubtful { lacks_data, ..doubtful }.into()));
+            let is_unacceptable = lacks_data || !catalog.backups.has_new_cluster(Timestamp::now());
+            return Err(BackupError::Doubtful(Doubtful { is_unacceptable, ..doubtful }.into()));
         }
         doubtful => Vec::from_iter(doubtful.map(BackupWarning::Doubtful).or(of_history)),
     };
@@ -294,7 +296,9 @@ async fn find_loss(
                     ..Doubtful::new(doubtful)
                 };
                 let rivals = allowed.rival(backup).map(|rival| pair(backup, rival, true));
-                return Ok(rivals.or_else(|| Some(pair(allowed.doubtful_candidate()?, backup, false))));
+                let loss = allowed.loss(Timestamp::now()).filter(|it| it.has_kubernetes && at.is_none());
+                let doubtful = allowed.doubtful_candidate().or(loss.as_ref().map(|loss| &loss.backup));
+                return Ok(rivals.or_else(|| Some(pair(doubtful?, backup, false))));
             }
             Doubt::Yes(last) => break last,
         }

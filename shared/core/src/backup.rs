@@ -7,6 +7,7 @@ mod accepted;
 mod doubt;
 mod error;
 mod leases;
+mod loss;
 mod reason;
 mod selection;
 mod selector;
@@ -16,6 +17,7 @@ mod warning;
 
 use std::fmt;
 
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -23,13 +25,14 @@ use smol_str::SmolStr;
 pub use self::accepted::Accepted;
 pub use self::doubt::Doubt;
 pub use self::error::{BackupError, NoBackup, SetAside, SmallDisk, state_store_note};
+pub use self::loss::Loss;
 pub use self::reason::Reason;
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
 pub use self::selector::{Request, Selector, check_not_future};
 pub use self::warning::{BackupWarning, Doubtful, NoReplay};
-use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState};
+use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState, Volume};
 use crate::format::{Truncated, count, list};
-use crate::ids::{BackupId, VolumeId};
+use crate::ids::{BackupId, MemberKey, VolumeId};
 use crate::state_store::{BackupStore, KopsBackup};
 
 /// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
@@ -89,7 +92,7 @@ impl Backup {
 
     /// Whether it is of one of several members, and has no Leases that would show that this member was cut off.
     pub fn may_be_cut_off(&self, data: &BackupMetadata) -> bool {
-        !data.has_leases && self.member.is_some() && data.member_ids.len() > 1
+        !data.has_leases && self.member.is_some() && data.member_count() > 1
     }
 
     /// Until when this backup proves that etcd has served its data.
@@ -186,12 +189,15 @@ pub struct BackupMetadata {
     /// The UID of the namespace `kube-system`, which identifies the Kubernetes cluster.
     #[serde(deserialize_with = "Option::deserialize")]
     pub kubernetes_id: Option<String>,
+    /// If that UID is encrypted, the revision at which etcd has created the key of `kube-system`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed_at_revision: Option<u64>,
     /// The version of the control-plane nodes' kubelets, for example `1.34.3`.
     #[serde(deserialize_with = "Option::deserialize")]
     pub kubernetes_version: Option<String>,
     pub namespaces: usize,
     pub pods: usize,
-    /// The names of etcd's members, for example `a`.
+    /// The names of etcd's members, for example `a`. With zombies, a name is there several times.
     pub members: Vec<String>,
     /// The ids of etcd's members. An etcd that is restored or recreated has other ones.
     pub member_ids: Vec<u64>,
@@ -283,12 +289,36 @@ impl BackupMetadata {
 
     /// Whether this belongs to another Kubernetes cluster than an earlier backup.
     ///
-    /// If `kube-system` is encrypted, this can only notice an etcd that has begun anew.
+    /// If `kube-system` is encrypted, the revision of its creation shows that within one etcd. `etcd-manager-ctl`
+    /// creates all keys again in a new etcd, so between two etcds, this can only notice one that has begun anew.
     pub fn is_other_cluster(&self, earlier: &Self) -> bool {
         match (&self.kubernetes_id, &earlier.kubernetes_id) {
             (Some(own), Some(other)) => own != other,
-            _ => !self.is_same_etcd(earlier) && self.revision < earlier.revision && self.keys * 2 < earlier.keys,
+            _ if self.is_same_etcd(earlier) => match (self.installed_at_revision, earlier.installed_at_revision) {
+                (Some(own), Some(other)) => own != other,
+                (own, other) => own > Some(earlier.revision) || other > Some(self.revision),
+            },
+            _ => self.revision < earlier.revision && self.keys * 2 < earlier.keys,
         }
+    }
+
+    /// The number of members, with each name counted once.
+    pub fn member_count(&self) -> usize {
+        self.member_ids.len().saturating_sub(self.members.len() - self.members.iter().unique().count())
+    }
+
+    /// The members that `etcdctl member list` would show, each once. `volumes` are those of the cluster.
+    ///
+    /// Before 3.5.26, etcd keeps the old members in its database after a restore by hand (etcd's issue 20967). A name
+    /// that is there less often than another one is only such a zombie, unless a node has attached its volume.
+    pub fn listed_members<'a>(&self, volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {
+        let attached = volumes.filter(|volume| volume.attachment.is_some()).filter_map(|volume| volume.tags.owner());
+        let attached = attached.map(|(_, key)| key).filter(MemberKey::is_main).collect_vec();
+        let counts = self.members.iter().counts();
+        let is_real = |name: &&String| {
+            counts.get(name) == counts.values().max() || attached.iter().any(|key| key.member == **name)
+        };
+        self.members.iter().unique().filter(is_real).cloned().collect()
     }
 }
 

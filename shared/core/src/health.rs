@@ -6,6 +6,7 @@
 //! same tags (<https://github.com/kubernetes/kops/issues/6735>), so in EC2 the cluster looks healthy again. The volume
 //! is *filled* when its member has joined again, and has got the data from the others. Only backups show that.
 
+mod replacements;
 #[cfg(test)]
 mod tests;
 
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
+pub use self::replacements::unread_replacements;
 use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Unusable, Verification};
 use crate::cluster::tags::{REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
 use crate::cluster::{Cluster, ControlPlaneNode, Volume, VolumeState, by_member, has_etcd_tag, is_quorum};
@@ -70,7 +72,7 @@ pub struct Member {
     /// Whether it has a volume, but none with an etcd tag. A running etcd goes on, but a new node won't find it.
     pub is_untagged: bool,
     pub filling: Filling,
-    /// Those of its volumes that were created blank when the cluster had data, and aren't known to be filled.
+    /// For `main`, those of its volumes that were created blank when the cluster had data, and aren't known to be filled.
     pub blank_volumes: Vec<VolumeId>,
     /// Whether it doesn't count for the quorum, because etcd has removed it, or hasn't yet filled its new volume.
     is_outside: bool,
@@ -206,7 +208,7 @@ impl Health {
         })
     }
 
-    /// The members of `main` whose new volume isn't known to have data.
+    /// The members whose new volume isn't known to have data.
     pub fn unfilled(&self) -> impl Iterator<Item = &Member> {
         self.all_members().filter(|member| member.filling != Filling::Done)
     }
@@ -317,7 +319,7 @@ impl<'a> Observation<'a> {
                 },
                 blank_volumes: own
                     .iter()
-                    .filter(|volume| !matches!(self.evidence(&key, volume, &all), Evidence::HasData))
+                    .filter(|volume| key.is_main() && !matches!(self.evidence(&key, volume, &all), Evidence::HasData))
                     .map(|volume| volume.id.clone())
                     .collect(),
                 is_outside: matches!(own[..], [only] if self.is_joining(&key, only, &all)),
@@ -337,7 +339,7 @@ impl<'a> Observation<'a> {
         // A restore gives etcd the members of its volumes.
         let is_of_volumes =
             data.members.iter().any(is_named) && Some(data.state_at(backup.at)) >= self.etcd.restored_at();
-        if is_of_volumes { data.members.clone() } else { Vec::new() }
+        if is_of_volumes { data.listed_members(self.volumes.iter().copied()) } else { Vec::new() }
     }
 
     /// Takes the vote from the members that etcd has removed. Those that it has never listed may have joined since, so
@@ -415,7 +417,7 @@ impl<'a> Observation<'a> {
             Evidence::HasData => false,
             Evidence::StillBlank => true,
             // Otherwise a running etcd whose members were replaced one by one would seem to need a restore.
-            Evidence::Inconclusive => !self.backups.all.iter().any(shows_quorum),
+            Evidence::Inconclusive => key.is_main() && !self.backups.all.iter().any(shows_quorum),
         }
     }
 
@@ -440,8 +442,9 @@ impl<'a> Observation<'a> {
     /// data again. Test: `only_evidence_shows_that_a_volume_is_filled`.
     fn evidence(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Evidence {
         let has_good_snapshot = || self.snapshots_of(volume).any(|one| self.backups.metadata(one).is_some());
-        // Only the backups of `main` are read, so no other volume is known to be blank.
-        if !key.is_main() || !self.is_blank_replacement(volume, all) || has_good_snapshot() {
+        if !key.is_main() {
+            return replacements::evidence(key, volume, self.etcd, self.backups);
+        } else if !self.is_blank_replacement(volume, all) || has_good_snapshot() {
             return Evidence::HasData;
         }
         let due_at = volume.created + FILLED_WITHIN;
@@ -519,7 +522,7 @@ impl<'a> Observation<'a> {
         let mut older = self.backups.all.iter().filter(is_older);
         let before = older.clone().find_map(|backup| self.backups.metadata(backup));
         self.is_blank(key, volume, all)
-            && before.is_none_or(|metadata| metadata.member_ids.len() < all.len())
+            && before.is_none_or(|metadata| metadata.member_count() < all.len())
             && all.iter().any(|other| other.id != volume.id && self.snapshots_of(other).any(|one| is_older(&one)))
             && !older.any(|backup| backup.member.as_ref() == Some(&key.member))
     }

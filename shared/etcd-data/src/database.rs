@@ -260,6 +260,12 @@ impl Database {
         if is_found { Ok(true) } else { read.map(|()| false) }
     }
 
+    /// The revision at which a key was last created, if it exists.
+    pub fn created_at(&self, key: &[u8]) -> Result<Option<u64>, ReadError> {
+        let created = self.newest(|entry| Ok((entry.key == key && !entry.is_deletion).then_some(entry.created)))?;
+        Ok(created.into_values().next())
+    }
+
     /// Reads the value at a position in this database. It may be a secret, so it must not be logged.
     pub fn value(&self, position: &Position) -> Result<Vec<u8>, ReadError> {
         let mut value = vec![0; position.bytes];

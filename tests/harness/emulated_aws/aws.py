@@ -173,6 +173,8 @@ class EmulatedAws:
         self.keys: Counter[str] = Counter()
         # The clusters whose new nodes get no private keys, and attach no volume.
         self.cannot_boot: set[str] = set()
+        # The members, such as `events/c`, whose blank volume etcd doesn't fill, as with kops before 1.35.2.
+        self.never_join: set[str] = set()
         self.nodes_look_soon = False
         # By cluster: what happens after a control-plane node has attached a volume. It gets the etcd cluster and the
         # volume's id.

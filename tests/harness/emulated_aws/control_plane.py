@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from harness.images import with_new_member_id
+
 from moto.ec2.models.instances import InstanceState
 from moto.ec2.utils import convert_tag_spec
 
@@ -242,6 +244,10 @@ def fill_blank_members(aws: "EmulatedAws", cluster: str, etcd_cluster: str) -> N
     images = [volume.image for volume in volumes.values() if volume.image]
     for member, volume in volumes.items():
         members = aws.ec2.tags[volume.id][ETCD_TAG + etcd_cluster].split(",")
-        if not volume.image and len(images) > len(members) / 2:
+        if not volume.image and len(images) > len(members) / 2 and f"{etcd_cluster}/{member}" not in aws.never_join:
             image = Path(images[0]).with_name(f"{member}.img")
             volume.image = str(image) if image.exists() else images[0]
+            # etcd-manager removes the member, and adds it again. Only the ids of `main` are looked at.
+            for other in volumes.values():
+                if other.image and etcd_cluster == "main":
+                    other.image = str(with_new_member_id(other.image, member))

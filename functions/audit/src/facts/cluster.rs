@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Reason, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Loss, Reason, Source, Verification};
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, SnapshotState, Volume, is_parked, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
@@ -29,13 +29,33 @@ use crate::read::account::{Account, Listed};
 pub const CHECK_VALID_FOR: SignedDuration = SignedDuration::from_hours(48);
 /// etcd-manager writes its control files when a new etcd has started, and an hour is an estimate for that. To write
 /// them by hand before then would keep etcd from starting (etcd-manager, `pkg/controller/controller.go`).
-const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
+pub const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// A new control-plane node attaches its etcd volumes within this time (an estimate). Without it, each rolling update
 /// of a single node would be a finding. Test: `test_ordinary_days_are_silent`.
 pub const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 
 /// The time between two backups of kops, unless its spec has a longer one (etcd-manager's `--backup-interval`).
 pub const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);
+
+/// A cluster with older volumes counts as one that has run, because all its backups may have expired.
+const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
+
+/// See [`AuditedCluster::has_never_run`]. A snapshot that nobody has read may have data, unless etcd has no quorum of
+/// attached volumes, and another snapshot is blank.
+fn has_never_run(etcd: &Cluster, store: &StateStore, backups: &Backups, health: &Health, now: Timestamp) -> bool {
+    let lacks_file = store.backup_store(&MAIN.into()).is_some_and(|main| !main.files.contains(CREATED));
+    if !lacks_file || etcd.created_blank_at().is_none_or(|at| now > at + FIRST_START_WITHIN) {
+        return false;
+    }
+    let is_blank =
+        |one: &Backup| matches!(backups.known.get(&one.id), Some(Verification::Damaged(why)) if why.is_blank());
+    let all = backups.since_deletion().all;
+    let stays_blank = !health.has_quorum(&MAIN.into()) && all.iter().any(is_blank);
+    let has_no_data = |one: &Backup| {
+        one.source != Source::StateStore && (is_blank(one) || one.is_pending || stays_blank && backups.is_unread(one))
+    };
+    backups.accepted_cluster().is_none() && !backups.is_accepted_unreadable() && all.iter().all(has_no_data)
+}
 
 /// A cluster, its health and its backups.
 #[derive(Debug)]
@@ -53,8 +73,14 @@ pub struct AuditedCluster<'a> {
     /// Whether somebody has switched it off: etcd has its data, but the autoscaling groups want no node to run it.
     pub is_stopped: bool,
     /// Whether it is switched off, even if stopped nodes still have its volumes.
-    is_parked: bool,
+    pub is_parked: bool,
     pub data: Data,
+    /// See [`Backups::loss`]. Lost volumes make no new backups, and have a finding of their own.
+    pub loss: Option<Loss>,
+    /// See [`Backups::has_new_cluster`].
+    has_new_cluster: bool,
+    /// Whether all evidence shows that kops has created it in the last day, and that its etcd has never started.
+    pub has_never_run: bool,
     /// Its backups that may be good, newest first.
     pub backups: Vec<Backup>,
     /// Whether it may have backups that couldn't be listed.
@@ -112,8 +138,13 @@ impl<'a> AuditedCluster<'a> {
         {
             idle.foresee_end(&all_volumes.iter().copied().cloned().collect_vec(), health.state(), now);
         }
+        let is_all_read = [Records, Snapshots, Volumes].into_iter().all(|source| account.has(source));
+        let has_never_run = is_all_read && has_never_run(&listed.etcd, &state_store, &backups, &health, now);
         let (etcd, locks) = (listed.etcd, &account.locks);
         let mut cluster = Self {
+            loss: backups.loss(now).filter(|_| !health.needs_restore(&MAIN.into())),
+            has_new_cluster: backups.has_new_cluster(now),
+            has_never_run,
             data,
             backups: Vec::new(),
             is_parked,
@@ -282,7 +313,7 @@ impl<'a> AuditedCluster<'a> {
         let Err(Problem::Backup(BackupError::Doubtful(doubt))) = &self.check()?.outcome else {
             return None;
         };
-        Some(Doubtful { lacks_data: self.health.lacks_data(), ..Doubtful::clone(doubt) })
+        Some(Doubtful { is_unacceptable: self.health.lacks_data() || !self.has_new_cluster, ..Doubtful::clone(doubt) })
     }
 
     /// Its latest drill without options that has passed or failed.
@@ -370,9 +401,10 @@ impl<'a> AuditedCluster<'a> {
         let misses_file = |Sent { key, .. }: &Sent| {
             key.is_at(etcd_cluster) && matches!(&key.cause, Some(Cause::Files(cause)) if cause == CREATED_MISSING)
         };
-        self.state_store.has_never_run(etcd_cluster)
-            && (own.is_empty() || own.iter().any(|volume| volume.attachment.is_none()))
-            && !self.sent.iter().any(misses_file)
+        self.has_never_run
+            || self.state_store.has_never_run(etcd_cluster)
+                && (own.is_empty() || own.iter().any(|volume| volume.attachment.is_none()))
+                && !self.sent.iter().any(misses_file)
     }
 
     /// What is wrong in the state store. A cluster without volumes may have been deleted, with its files.

@@ -81,6 +81,8 @@ pub enum End {
     Accepted,
     /// Somebody has switched its audit off.
     Excluded,
+    /// The cluster has its volumes again, but protokube runs it, so no backup can show its data.
+    Unverified,
 }
 
 /// What the rule of a finding that was sent says now. Of several rules, the least counts.

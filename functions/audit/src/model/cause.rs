@@ -51,7 +51,7 @@ pub enum Cause {
     // The DLM policy
     Consent(Vec<AwaitedChange>),
     NoRoom(ScheduleKind),
-    /// The id of another policy.
+    /// The ids of other policies.
     Policy(String),
     ShortAge(ScheduleKind, Option<SignedDuration>),
     ShortRetention,
@@ -79,6 +79,7 @@ pub enum Cause {
     EtcdVersion,
     /// The members that only etcd still has.
     ListedMembers(Vec<String>),
+    NeverRun,
     Quota,
     VolumeFull,
     WrongData,
@@ -162,6 +163,7 @@ impl FindingKey {
             (Kind::SnapshotMissing, _, Some(Cause::Pending)) => "snapshots are still pending",
             (Kind::EtcdWarning, _, Some(Cause::EtcdFull)) => "etcd is full",
             (Kind::EtcdWarning, Severity::Critical, Some(Cause::CorruptAlarm)) => "etcd is corrupt",
+            (.., Some(Cause::NeverRun)) => "etcd has never run",
             (.., Some(Cause::SetBack)) => "etcd was set back",
             (Kind::EtcdWarning, Severity::Critical, _) => "etcd is down",
             (kind, ..) => kind.into(),

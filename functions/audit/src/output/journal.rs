@@ -8,9 +8,10 @@ mod restores;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 
-use etcd_backup_core::cluster::is_quorum;
+use etcd_backup_core::cluster::tags::DLM_POLICY;
+use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::ScheduleKind;
-use etcd_backup_core::ids::MemberKey;
+use etcd_backup_core::ids::{MAIN, MemberKey};
 use etcd_backup_core::restore::{Job, Stage};
 use itertools::{Itertools, chain};
 use jiff::civil::Date;
@@ -88,7 +89,12 @@ fn presence(context: &Context, subject: &Subject, cluster: Option<&AuditedCluste
 fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedCluster, verdict: Verdict) {
     let is_of_day = |at: &Timestamp| day_of(*at) == day;
     let daily_run = cluster.records.and_then(|records| records.daily_run.latest());
-    add_runs(&mut entry.runs, day, context, cluster);
+    let members = cluster.health.members(&MAIN.into());
+    if is_quorum(members.iter().filter(|one| context.has_other_policy(cluster, &one.key)).count(), members.len()) {
+        add_run_of_other_policy(&mut entry.runs, day, cluster);
+    } else {
+        add_runs(&mut entry.runs, day, context, cluster);
+    }
     if is_of_day(&context.now) {
         entry.was_restorable |= verdict == Verdict::Yes;
         entry.locked_until = entry.locked_until.max(cluster.locked_until(context.now));
@@ -112,6 +118,20 @@ fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedClu
     entry.lost_snapshots.extend(gone.filter(|(_, found_at)| is_of_day(found_at)).map(|(id, _)| id.clone()));
     let cleaned = daily_run.into_iter().flat_map(|run| run.deleted_snapshots.iter().copied());
     entry.root_snapshots.extend(cleaned.filter(|(at, _)| is_of_day(at)));
+}
+
+/// Another policy may run at any time. So a day has one run, which is taken if most members of `main` have a snapshot.
+fn add_run_of_other_policy(runs: &mut BTreeMap<Timestamp, RunResult>, day: Date, cluster: &AuditedCluster) {
+    let members = cluster.health.members(&MAIN.into());
+    let is_of_day = |one: &&&Snapshot| day_of(one.started) == day && one.tags.contains_key(DLM_POLICY);
+    let first_times = members.iter().filter_map(|member| cluster.snapshots_of(&member.key).iter().rfind(is_of_day));
+    let taken_at = first_times.map(|one| one.started).sorted().nth(members.len() / 2);
+    let is_due = cluster.etcd.volumes_of_main().any(|volume| volume.created < start_of(day));
+    runs.retain(|_, result| *result != RunResult::Awaited);
+    if !runs.values().contains(&RunResult::Taken) {
+        let awaited = is_due.then(|| (start_of(day) + DAY - SignedDuration::from_secs(1), RunResult::Awaited));
+        runs.extend(taken_at.map(|at| (at, RunResult::Taken)).or(awaited));
+    }
 }
 
 /// A run is missed if it has missed most members of `main`. A snapshot that is deleted later was still taken.

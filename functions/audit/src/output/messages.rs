@@ -73,6 +73,11 @@ pub fn last_alerts(
             ["is no longer audited", "are no longer audited"],
             "Somebody has given the cluster's volumes the tag etcd-backup=off.",
         ),
+        (
+            End::Unverified,
+            ["is back, with unverified data", "are back, with unverified data"],
+            "Nodes have attached all its etcd volumes. protokube's snapshots can't be read, so check the data with kubectl.",
+        ),
     ];
     let ended_so = |end| ended.iter().filter(|(_, incident)| incident.end == Some(end)).collect_vec();
     // SNS suspends an e-mail subscription that gets over 10 messages a second, so all clusters share one.

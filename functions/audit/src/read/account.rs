@@ -41,9 +41,9 @@ pub struct Account {
     /// The sources of the account that could not be read. Their fields are empty.
     pub failures: BTreeMap<Source, AwsError>,
     pub policies: Policies,
-    /// The tags that stop the working policy. They are from all volumes, even if only some clusters are audited.
+    /// The tags that stop a policy which takes etcd volumes. They are from all volumes, even if only some clusters are audited.
     pub duplicate_tags: Vec<DuplicateTag>,
-    /// Whether the working policy misses an etcd volume of any cluster, even if only some clusters are audited.
+    /// Whether our policy misses an etcd volume of any cluster, even if only some clusters are audited.
     pub has_untargeted_volume: bool,
     /// The latest stop of our policy, if the policy has taken no snapshot of any cluster since.
     pub dlm_stop: Option<Stop>,
@@ -273,11 +273,19 @@ impl Account {
             Ok(memory) => account.memory = memory,
             Err(error) => account.memory_failure = Some(error),
         }
-        if let Some(policy) = account.working_policy() {
-            let has_untargeted_volume = account.etcd_volumes().any(|volume| !policy.targets(&volume.tags));
-            account.duplicate_tags = dlm::duplicate_tags(&policy.details, &account.volumes);
-            account.has_untargeted_volume = has_untargeted_volume;
+        if account.policy().is_some_and(|ours| ours.state == ENABLED) && !account.is_taken_by_ours() {
+            match dlm::all_policies(aws).await {
+                Ok(mut all) => {
+                    all.retain(|one| account.policies.ours.iter().all(|ours| ours.id != one.id));
+                    account.policies.others = all;
+                }
+                Err(error) => account.policies = or_empty(Err(error), Source::Dlm, &mut account.failures),
+            }
         }
+        let ours = account.policy().filter(|_| !account.is_taken_by_others());
+        let working = chain!(ours, account.other_policies());
+        account.duplicate_tags = working.flat_map(|one| dlm::duplicate_tags(&one.details, &account.volumes)).collect();
+        account.has_untargeted_volume = !account.is_taken_by_ours();
         Ok(account)
     }
 
@@ -354,23 +362,31 @@ impl Account {
         self.policy().filter(|policy| policy.is_adopted())
     }
 
-    /// Somebody else's policy that takes snapshots of all etcd volumes, if there are any and ours takes none.
-    pub fn other_policy(&self) -> Option<&Policy> {
-        self.etcd_volumes().next()?;
-        self.policies
-            .others
-            .iter()
-            .find(|policy| policy.state == ENABLED && self.etcd_volumes().all(|one| policy.targets(&one.tags)))
+    /// Somebody else's policy that backs up a volume, if ours takes no snapshots of it.
+    pub fn other_policy_of(&self, volume: &Volume) -> Option<&Policy> {
+        let is_ours = || self.policy().is_some_and(|ours| ours.state == ENABLED && ours.targets(&volume.tags));
+        self.policies.others.iter().find(|policy| policy.backs_up(&volume.tags)).filter(|_| !is_ours())
     }
 
-    /// The DLM policy that should take the snapshots, whoever manages it.
-    pub fn working_policy(&self) -> Option<&Policy> {
-        self.other_policy().or(self.policy())
+    /// The other policies on which etcd volumes depend.
+    pub fn other_policies(&self) -> Vec<&Policy> {
+        let all = self.etcd_volumes().filter_map(|volume| self.other_policy_of(volume));
+        all.unique_by(|policy| &policy.id).sorted_by_key(|policy| &policy.id).collect()
+    }
+
+    /// Whether there are etcd volumes, and other policies back up all of them.
+    pub fn is_taken_by_others(&self) -> bool {
+        self.etcd_volumes().next().is_some() && self.etcd_volumes().all(|one| self.other_policy_of(one).is_some())
+    }
+
+    /// Whether our policy targets all etcd volumes.
+    fn is_taken_by_ours(&self) -> bool {
+        self.etcd_volumes().all(|volume| self.policy().is_some_and(|ours| ours.targets(&volume.tags)))
     }
 
     /// Whether a finding says that DLM takes no snapshots: `policy_missing`, or `volume_tag_wrong` for a duplicate tag.
     pub fn is_dlm_stopped(&self) -> bool {
-        let has_no_policy = self.working_policy().is_none_or(|policy| policy.state != ENABLED);
+        let has_no_policy = self.policy().is_none_or(|policy| policy.state != ENABLED) && !self.is_taken_by_others();
         has_no_policy && self.has(Source::Dlm) || self.dlm_stop.is_some() || !self.duplicate_tags.is_empty()
     }
 

@@ -173,7 +173,10 @@ fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Fi
         utc(listed_at),
         cluster.health.listed_members().len()
     );
-    let next_step = advice!("Before the next rolling update, remove them with etcdctl, also from events.");
+    let next_step = advice!(
+        "If etcdctl member list shows them, remove them with etcdctl before the next rolling update, also from events. \
+         Otherwise the database only has old entries, which do no harm."
+    );
     let finding = Finding::warning(Kind::EtcdWarning, message, next_step.topic("change-members"));
     Some(finding.of_etcd_cluster(&MAIN.into()).with_cause(Cause::ListedMembers(members)))
 }
@@ -217,7 +220,7 @@ fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKe
     if !cluster.is_running() || stores.iter().any(|store| cluster.is_silent(&store.etcd_cluster, context.now)) {
         return "Keep its volumes as they are until kops makes backups again, because the quorum may need them.".into();
     }
-    if latest.metadata.members.iter().any(|name| *name == removed.member) {
+    if latest.metadata.listed_members(cluster.volumes()).iter().any(|name| *name == removed.member) {
         return advice!(
             "The snapshot of {} from {} lists it. So at that time, etcd still counted it for its quorum; remove it \
              with etcdctl.",
@@ -277,7 +280,7 @@ fn wrong_data(
 fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
     // If there is no good snapshot either, not_restorable lists them. A lost cluster has a worse finding.
     let has_no_backup = matches!(cluster.check()?.outcome, Err(Problem::Backup(BackupError::NoBackup(_))));
-    if has_no_backup || cluster.etcd.volumes.is_empty() {
+    if has_no_backup || cluster.loss.is_some() || cluster.etcd.volumes.is_empty() {
         return None;
     }
     let (backup, reason) = cluster.damaged_by_kops()?;

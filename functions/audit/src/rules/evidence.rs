@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_core::ids::MAIN;
+use etcd_backup_core::restore::Problem;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::BackupStore;
 use jiff::Timestamp;
@@ -14,7 +15,7 @@ use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Sent, Statu
 use crate::model::Subject;
 use crate::model::cause::FindingKey;
 use crate::model::finding::Finding;
-use crate::model::source::Source::{Checks, Nodes, Volumes};
+use crate::model::source::Source::{Checks, Nodes, StateStore, Volumes};
 use crate::rules::verdict::Verdict;
 use crate::track::Context;
 
@@ -114,6 +115,9 @@ impl Evidence for Audited<'_> {
             _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
             Some(cluster) => {
                 let needs_back = is_lost || incident.findings.values().any(|key| self.needs_cluster_back(key));
+                if needs_back && !has_critical && is_back_unverified(context, cluster) {
+                    return Some(End::Unverified);
+                }
                 // Many rules are silent during a restore.
                 let is_over = if needs_back { is_back(context, results, cluster) } else { !cluster.is_restoring() };
                 (is_over && !has_critical).then_some(End::Resolved)
@@ -154,6 +158,14 @@ pub fn is_back(context: &Context, results: &Results, cluster: &AuditedCluster) -
         && !has_outage
         && doubts::of_members(cluster).is_empty()
         && doubts::of_start(context, cluster).or(doubts::of_restore(cluster)).is_none()
+}
+
+/// Whether a cluster with protokube has all its volumes attached.
+fn is_back_unverified(context: &Context, cluster: &AuditedCluster) -> bool {
+    cluster.check().is_some_and(|check| check.outcome.as_ref().is_err_and(Problem::is_protokube))
+        && context.sources.has_all(&Some(cluster.name.clone()), &[Nodes, StateStore])
+        && cluster.is_running()
+        && cluster.health.all_members().all(|member| member.fault.is_none())
 }
 
 /// When the last restore of a cluster has finished.

@@ -17,7 +17,7 @@ use super::rule::{EC2, Rule};
 use super::state_store::backups_stopped;
 use super::untagged;
 use super::volumes::{has_wrong_tags, open_question, remove_from_cluster};
-use crate::facts::cluster::AuditedCluster;
+use crate::facts::cluster::{AuditedCluster, NEW_WITHIN};
 use crate::model::cause::Cause;
 use crate::model::effect::Effect;
 use crate::model::finding::Finding;
@@ -43,6 +43,8 @@ pub fn rules() -> Vec<Rule> {
         Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Groups], volumes_detached)
             .owning(|key| key.is_critical() && key.cause.is_none())
             .until_cluster_is_back(),
+        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Groups, Records], never_run)
+            .owning(|key| key.cause == Some(Cause::NeverRun)),
     ]
 }
 
@@ -169,7 +171,7 @@ fn of_etcd_cluster(
         let message = format!("The etcd cluster {etcd_cluster} of {name} {lack}.");
         return vec![finding(message).with_cause(Cause::AllVolumes).of_etcd_cluster(etcd_cluster)];
     }
-    if all_have(VolumeFault::Blank) && needs_restore {
+    if all_have(VolumeFault::Blank) && needs_restore && etcd_cluster.is_main() {
         let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
         let next_step = next_step.clone().then(context.shell.offer_accept(name));
         return vec![Finding { next_step, ..finding(message) }.of_etcd_cluster(etcd_cluster)];
@@ -190,7 +192,7 @@ fn of_etcd_cluster(
 /// etcd has no quorum, but would have one if the control-plane nodes attached their volumes.
 fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let health = &cluster.health;
-    if !health.only_lacks_nodes() || cluster.is_stopped || cluster.is_restoring() {
+    if !health.only_lacks_nodes() || cluster.has_never_run || cluster.is_stopped || cluster.is_restoring() {
         return None;
     }
     // Nodes that are replaced again and again are always starting. So the wait ends when etcd has been silent too long.
@@ -213,6 +215,21 @@ fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Findi
     Some(Finding::critical(Kind::EtcdWarning, message, next_step))
 }
 
+/// A new cluster has no data to lose. It must not get the file `etcd-cluster-created`, or its etcd would never start.
+fn never_run(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let created_at = cluster.etcd.created_blank_at().filter(|_| cluster.has_never_run && !cluster.is_parked)?;
+    let lacks_nodes = cluster.health.only_lacks_nodes();
+    let is_late = lacks_nodes && !cluster.is_starting(context.now) || context.now > created_at + NEW_WITHIN;
+    let message =
+        format!("etcd of {} has never run, although kops created its volumes at {}.", cluster.name, utc(created_at));
+    let next_step = if lacks_nodes {
+        advice!("See why its control-plane nodes don't come up:").command(context.shell.scaling_activities())
+    } else {
+        "Read /var/log/etcd.log on a control-plane node.".into()
+    };
+    is_late.then(|| Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::NeverRun))
+}
+
 /// A sentence on what is left to restore from, and a line on the long lock.
 fn backups(cluster: &AuditedCluster) -> String {
     let backups = &cluster.backups;
@@ -230,7 +247,7 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     let event = Event::new(Action::Plan, &cluster.name);
     let plan = advice!("Until that is done, {NO_KOPS}.").and(match cluster.doubt() {
         // A plan that names no backup would be refused.
-        Some(doubt) => Doubtful { lacks_data: true, ..doubt }.refusal(&event.request(context.shell)),
+        Some(doubt) => Doubtful { is_unacceptable: true, ..doubt }.refusal(&event.request(context.shell)),
         None => advice!("This shows the plan:").command(event.command(context.shell)),
     });
     if health.etcd_clusters().any(|name| health.needs_restore(name) && !cluster.awaits_start(name)) {

@@ -28,8 +28,8 @@ pub fn rules() -> Vec<Rule> {
 }
 
 fn no_good_new_backups(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    // A refused check has its own finding.
-    cluster.check()?.is_restorable().filter(|is_restorable| *is_restorable)?;
+    // A refused check and a loss have their own findings.
+    cluster.check()?.is_restorable().filter(|is_restorable| *is_restorable && cluster.loss.is_none())?;
     let (bad, good_at) = (cluster.bad_new_backup()?, cluster.data.good_at?);
     let created_at = cluster.etcd.volumes_of_main().map(|volume| volume.created).min();
     let since = chain!([good_at], cluster.stopped_at(), cluster.restored_at(), created_at).max()?;

@@ -35,15 +35,16 @@ fn policy_missing(context: &Context) -> Option<Finding> {
     // Without a cluster, the person has probably named the wrong Region.
     let is_needless = context.is_unprepared() && context.clusters.is_empty();
     // Other policies are only read while ours is stopped, so they would make the finding for a stop come and go.
-    let has_other_policy = account.other_policy().is_some() && account.dlm_stop.is_none();
+    let has_other_policy = context.is_taken_by_others && account.dlm_stop.is_none();
     let may_have_other = !account.has(Volumes) && !account.policies.others.is_empty();
     if has_other_policy || may_have_other || is_needless {
         return None;
     }
     let mut message = match account.policy() {
         None => format!(
-            "Nothing takes snapshots of the etcd volumes, because Data Lifecycle Manager (DLM) has no policy \
-             \"{DLM_POLICY_DESCRIPTION}\"."
+            "Nothing takes snapshots of {} etcd volumes, because Data Lifecycle Manager (DLM) has no policy \
+             \"{DLM_POLICY_DESCRIPTION}\".",
+            if account.other_policies().is_empty() { "the" } else { "some" }
         ),
         Some(policy) if policy.state == ENABLED => {
             let stop = account.dlm_stop.as_ref()?;
@@ -92,14 +93,40 @@ fn policy_missing(context: &Context) -> Option<Finding> {
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
 }
 
+/// Other policies take the snapshots of etcd volumes. A restore finds those, but they get no locks.
+fn other_policies(context: &Context) -> Option<Finding> {
+    let account = context.account;
+    let ids = account.other_policies().into_iter().map(|policy| policy.id.as_str()).collect_vec();
+    let (message, next_step) = match ids[..] {
+        [] => return None,
+        [id] if context.is_taken_by_others && account.policy().is_none_or(|ours| ours.state != ENABLED) => (
+            format!("The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it."),
+            keep_or_adopt(context.shell, id),
+        ),
+        _ => {
+            let volumes = account.etcd_volumes().filter(|volume| account.other_policy_of(volume).is_some());
+            let clusters = volumes.filter_map(|volume| volume.tags.cluster()).unique().sorted();
+            let message = format!(
+                "Only DLM policies that converge doesn't manage take snapshots of etcd volumes of {}: {}. A restore \
+                 finds these snapshots, but they get no locks.",
+                short_list(clusters, 10),
+                short_list(&ids, 10)
+            );
+            let next_step = advice!(
+                "Keep these policies as they are, or let the stack's policy take the volumes. For that, the stack's \
+                 parameter TargetTags needs a tag that they have. To see what converge would change:"
+            );
+            (message, next_step.command(context.shell.converge()))
+        }
+    };
+    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(ids.join(","))))
+}
+
 fn policy_unmanaged(context: &Context) -> Vec<Finding> {
-    if let Some(Policy { id, .. }) = context.account.other_policy() {
-        let message =
-            format!("The DLM policy {id} takes snapshots of all etcd volumes, but converge doesn't manage it.");
-        let next_step = keep_or_adopt(context.shell, id);
-        return vec![Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(id.clone()))];
+    let mut findings = Vec::from_iter(other_policies(context));
+    if context.is_taken_by_others {
+        return findings;
     }
-    let mut findings = Vec::new();
     let Some((policy, others)) = context.account.policies.ours.split_first() else {
         return findings;
     };

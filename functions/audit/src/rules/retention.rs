@@ -53,10 +53,13 @@ fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Findin
         |key: &MemberKey| context.tracked(cluster).deadlines.get(key).is_some_and(|one| !one.is_reported(context.now));
     let ledger = &context.tracked(cluster).ledger;
     let missed = |kind| Runs::missed_by(ledger, kind).filter(|(_, key, _)| has_ended(key));
-    let of_main = missed(ScheduleKind::Daily).filter(|(_, key, is_excused)| key.is_main() && !is_excused);
+    let of_main = missed(ScheduleKind::Daily)
+        .filter(|(_, key, run)| key.is_main() && !run.excused.contains(key) && !run.reported.contains(key));
     let missed_run = of_main.map(|(run, ..)| run).filter(|run| daily.missing.contains(run)).max();
     let sparse = Vec::from_iter(ledger.books.iter().filter_map(|(kind, book)| {
-        let by_member = missed(*kind).map(|(_, key, is_excused)| (key, is_excused)).into_group_map().into_iter();
+        // The table counts the daily runs of a reported outage too.
+        let counted = missed(*kind).filter(|(_, key, run)| *kind == ScheduleKind::Daily || !run.reported.contains(key));
+        let by_member = counted.map(|(_, key, run)| (key, run.excused.contains(key))).into_group_map().into_iter();
         let members = by_member.filter(|(_, runs)| *runs != [true] && lacks_too_many(runs.len(), book.terms.count));
         let members = members.map(|(key, runs)| (key, runs.len())).sorted().collect_vec();
         (!members.is_empty()).then_some((*kind, book.terms.count, members))

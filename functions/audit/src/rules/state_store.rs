@@ -14,7 +14,6 @@ use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::Finding;
 use crate::model::kind::Kind;
 use crate::model::source::Source::{Keys, Records, Spec, StateStore, Versioning, Volumes};
-use crate::rules::verdict::may_be_emptied;
 use crate::track::Context;
 
 pub fn rules() -> Vec<Rule> {
@@ -103,7 +102,7 @@ fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Find
 fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let missing = cluster.missing_keysets()?;
     // `accept` would otherwise be about the cluster's data.
-    let is_sound = |check: &Check| check.outcome.is_ok() && may_be_emptied(context, cluster, check).is_none();
+    let is_sound = |check: &Check| check.outcome.is_ok() && cluster.loss.is_none();
     let is_known = cluster.records?.accepted.as_ref().is_none_or(|accepted| !accepted.is_unreadable);
     let may_accept = cluster.check().is_some_and(is_sound)
         && is_known

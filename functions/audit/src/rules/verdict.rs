@@ -17,7 +17,7 @@ use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
 use crate::model::cause::{Cause, FindingKey};
 use crate::model::finding::Finding;
 use crate::model::kind::{Kind, Severity};
-use crate::model::source::Source::{Checks, Keys, Records, Snapshots, Spec, StateStore, Volumes};
+use crate::model::source::Source::{Checks, Keys, Records, Snapshots, StateStore, Volumes};
 use crate::rules::locks;
 use crate::track::Context;
 
@@ -77,7 +77,8 @@ fn of_records(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<F
 
 /// That finding, if it is or isn't about a doubtful backup.
 fn finding(context: &Context, cluster: &AuditedCluster, is_doubtful: bool) -> Option<Finding> {
-    let finding = (cluster.doubt().is_some() == is_doubtful).then(|| of_records(context, cluster).1)??;
+    let finding = ((cluster.doubt().is_some() || cluster.loss.is_some()) == is_doubtful)
+        .then(|| of_records(context, cluster).1)??;
     let is_refused_call = finding.is_cause_shared && finding.severity == Severity::Critical;
     Some(Finding { yields_to_obstacle: !finding.is_data_loss && !is_refused_call, ..finding })
 }
@@ -92,25 +93,34 @@ fn is_of_check(key: &FindingKey) -> bool {
 }
 
 /// A critical finding needs a yes. An obstacle, or another cause, may have taken its place.
-fn lacks_verdict(open: &Open) -> bool {
-    // Until the next check, only a control file shows that etcd was emptied.
-    let is_unchecked = open.cluster.check().is_none_or(|check| check.began_at < open.since);
-    is_unchecked && !open.context.sources.has_all(&Some(open.cluster.name.clone()), &[StateStore, Spec])
-        || open.is_restorable.is_none_or(|is_restorable| !is_restorable && open.key.is_critical())
+///
+/// A loss of data also needs a restore, or good data that is later than its alert. The backup that showed it may be gone.
+fn lacks_verdict(Open { cluster, key, since, is_restorable, .. }: &Open) -> bool {
+    let back_at = cluster.data.good_at.max(cluster.restored_at()).max(cluster.etcd.restored_at());
+    key.is_data_loss && back_at < Some(*since)
+        || is_restorable.is_none_or(|is_restorable| !is_restorable && key.is_critical())
+}
+
+fn recent_check<'a>(context: &Context, cluster: &AuditedCluster<'a>) -> Option<&'a Check> {
+    cluster.check().filter(|check| context.now <= check.began_at + CHECK_VALID_FOR)
 }
 
 fn by_latest_check(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<Finding>) {
-    let Some(check) = cluster.check().filter(|check| context.now <= check.began_at + CHECK_VALID_FOR) else {
+    if let Some(finding) = lost_data(context, cluster) {
+        return (Verdict::No, Some(finding));
+    } else if cluster.has_never_run {
+        return (Verdict::Unknown("its etcd has never run"), None);
+    }
+    let Some(check) = recent_check(context, cluster) else {
         return (Verdict::Unknown("there is no recent check"), not_checked(context, cluster));
     };
     if context.now.as_second() < check.began_at.as_second() && cluster.backups.is_empty() {
         return (Verdict::Unknown("it has no backup from before that time"), None);
     }
-    if context.is_name_reused(cluster) {
+    let runs_on_blank_since = cluster.etcd.created_blank_at().filter(|_| !cluster.health.needs_restore(&MAIN.into()));
+    let is_of_earlier_etcd = check.outcome.is_ok() && runs_on_blank_since.is_some_and(|at| !check.covers(at));
+    if is_of_earlier_etcd || context.is_name_reused(cluster) {
         return (Verdict::Unknown("no backup of its new etcd has been read yet"), None);
-    }
-    if let Some(finding) = may_be_emptied(context, cluster, check) {
-        return (Verdict::No, Some(finding));
     }
     match (check.is_restorable(), &check.outcome) {
         (Some(true), Ok(plan)) => match no_backup_left(context, cluster, check) {
@@ -199,27 +209,11 @@ fn awaits_first_snapshots(context: &Context, cluster: &AuditedCluster, problem: 
         && (context.last_change(cluster, cluster.volumes()) > context.due_run || is_pending())
 }
 
-/// etcd has started on blank volumes since the check's backup, or etcd-manager has created a new one.
-///
-/// The daily check would only notice the next morning. Test: `test_etcd_that_is_emptied_after_the_daily_check`.
-pub fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
-    let main = &MAIN.into();
-    // `volume_missing` reports lost volumes. They make no new backups, so the check's result still holds.
-    if cluster.health.needs_restore(main) {
-        return None;
-    }
-    let created_at = cluster.state_store.backup_store(main).and_then(|store| store.created_at);
-    let (blank_since, restored_at) = (cluster.etcd.created_blank_at(), cluster.etcd.restored_at());
-    let began_at = blank_since.max(created_at).filter(|at| !check.covers(*at) && Some(*at) > restored_at)?;
-    // A new cluster had nothing to lose.
-    if cluster.backups.iter().all(|backup| backup.at >= began_at) && check.outcome.is_err() {
-        return None;
-    }
-    let message = format!(
-        "etcd of {} may have been replaced by an empty one at {}. No check has read a good backup from after that.",
-        cluster.name,
-        utc(began_at)
-    );
+/// A backup shows that etcd has lost its data. A check that was refused for that knows more about it.
+fn lost_data(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let has_doubt = cluster.doubt().is_some() && recent_check(context, cluster).is_some();
+    let loss = cluster.loss.as_ref().filter(|_| !has_doubt)?;
+    let message = loss.text(&cluster.name).then(locks::long_lock(cluster).map(|line| line.trim_start().to_owned()));
     let next_step = advice!("See whether your data is there. With several control-plane nodes, ask a few times:")
         .command(ShellCommand::new("kubectl get namespace kube-system"))
         .then(
@@ -227,8 +221,8 @@ pub fn may_be_emptied(context: &Context, cluster: &AuditedCluster, check: &Check
              this shows how to restore it:",
         )
         .command(context.shell.plan(&cluster.name))
-        .then(context.shell.offer_accept(&cluster.name));
-    Some(data_loss(context, cluster, message.into(), next_step).shown_at(began_at))
+        .then(loss.has_kubernetes.then(|| context.shell.offer_accept(&cluster.name)));
+    Some(data_loss(context, cluster, message, next_step).shown_at(loss.backup.at))
 }
 
 /// The finding that a cluster has other data, or may have. After `accept`, the next loss is news at once.

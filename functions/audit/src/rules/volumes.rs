@@ -2,7 +2,7 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{
-    DLM_MANAGED, ETCD, INSTANCE_GROUP, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags,
+    DLM_MANAGED, DLM_POLICY, ETCD, INSTANCE_GROUP, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags,
 };
 use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
 use etcd_backup_core::dlm::DuplicateTag;
@@ -135,8 +135,20 @@ fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding
     )
 }
 
+/// Whether a policy should take snapshots of a volume. While DLM can't be read, its snapshots show another policy.
+fn is_targeted(context: &Context, volume: &Volume) -> bool {
+    let by_other_policy = || {
+        let (name, key) = volume.tags.owner()?;
+        let mut own = context.clusters.get(&name)?.snapshots_of(&key).iter().filter(|one| one.volume_id == volume.id);
+        own.find(|one| one.tags.contains_key(DLM_POLICY)).filter(|last| !context.settings.targets(&last.tags))
+    };
+    context.settings.targets(&volume.tags)
+        || context.account.other_policy_of(volume).is_some()
+        || !context.account.has(Dlm) && by_other_policy().is_some()
+}
+
 fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {
-    if context.settings.targets(&volume.tags) {
+    if is_targeted(context, volume) {
         return None;
     }
     let mut names = context.settings.target_tags.iter().map(|(key, value)| format!("{key}={value}"));
@@ -155,7 +167,7 @@ fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {
 
 /// A target tag that the cluster's other volumes have, or that this one had. kops would remove any other.
 fn lost_target_tag<'a>(context: &'a Context, volume: &Volume) -> Option<&'a (String, String)> {
-    if context.settings.targets(&volume.tags) {
+    if is_targeted(context, volume) {
         return None;
     }
     let mut usual = tags_of_others(context, volume);

@@ -177,16 +177,16 @@ fn with_a_stack() {
             "between its old volumes and the new ones",
         ),
         (detach_two_restored_volumes, "CRITICAL, yes, etcd_warning", "main/c has a volume that isn't attached"),
-        // etcd begins anew, or stops.
+        // etcd may have begun anew, which only a backup can show. Or it stops.
         (|account| backed_up(account, "22T07:15", "22T06:50"), "OK, yes", ""),
-        (|account| backed_up(account, "22T07:15", "22T07:10"), "CRITICAL, no, not_restorable", "an empty one"),
+        (|account| backed_up(account, "22T07:15", "22T07:10"), "OK, yes", ""),
         (
             |account| {
                 blank(account, "a,b,c", "22T07:05");
                 backed_up(account, "22T07:15", "01T00:00");
             },
-            "CRITICAL, no, not_restorable",
-            "an empty one at 2026-11-22 07:05",
+            "No findings, unknown",
+            "no backup of its new etcd has been read yet",
         ),
         (|account| backed_up(account, "22T06:45", "01T00:00"), "OK, yes", ""),
         (|account| backed_up(account, "22T06:44", "01T00:00"), "CRITICAL, yes, backups_stopped", "has stopped"),

@@ -91,7 +91,7 @@ fn advance(
     let owed_after = deadline.from.max(volume_since.unwrap_or(deadline.from));
     let timetable = |kind| tracked.schedules.get(&kind)?.timetable.filter(|_| facts.is_meant(cluster, key));
     let hourly = timetable(ScheduleKind::Hourly).filter(|_| facts.settings.hourly.is_some());
-    let daily = if facts.is_dlm_stopped {
+    let daily = if facts.is_dlm_stopped && !facts.has_other_policy(cluster, key) {
         Some(Timetable::without_excuse(facts.daily))
     } else {
         timetable(ScheduleKind::Daily)

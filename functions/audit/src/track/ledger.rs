@@ -69,7 +69,7 @@ pub fn update(
         let newest = later.filter(|one| one.started > now && timetable.schedule.has_taken(one)).map(|one| one.started);
         let since = newest.max().map_or(now, |at| timetable.schedule.next_run(at)) - kept.window;
         let owing = match in_policy {
-            _ if !account.has(Dlm) || account.other_policy().is_some() => None,
+            _ if !account.has(Dlm) || facts.is_taken_by_others => None,
             _ if facts.is_dlm_stopped && remembered.is_some() => Some(Timetable::without_excuse(timetable.schedule)),
             in_policy => in_policy.and(Some(timetable)),
         };

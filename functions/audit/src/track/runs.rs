@@ -6,7 +6,7 @@ use std::fmt;
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::ledger::{Book, Ledger};
+use etcd_backup_core::ledger::{Book, Ledger, Run};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -55,12 +55,10 @@ impl Runs {
         Self { taken: self.taken.into_iter().rev().take(room.saturating_sub(self.missing.len())).collect(), ..self }
     }
 
-    /// Each run that DLM has missed outside of a reported outage, with each member that it has missed, and whether a
-    /// change excuses that.
-    pub fn missed_by(ledger: &Ledger, kind: ScheduleKind) -> impl Iterator<Item = (Timestamp, &MemberKey, bool)> {
-        ledger.runs().filter(move |(of, ..)| *of == kind).flat_map(|(_, at, run)| {
-            run.missed.difference(&run.reported).map(move |member| (at, member, run.excused.contains(member)))
-        })
+    /// Each run that DLM has missed, with each member that it has missed.
+    pub fn missed_by(ledger: &Ledger, kind: ScheduleKind) -> impl Iterator<Item = (Timestamp, &MemberKey, &Run)> {
+        let runs = ledger.runs().filter(move |(of, ..)| *of == kind);
+        runs.flat_map(|(_, at, run)| run.missed.iter().map(move |member| (at, member, run)))
     }
 
     pub fn due(&self) -> usize {

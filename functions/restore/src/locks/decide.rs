@@ -6,6 +6,7 @@ use etcd_backup_core::backup::{Backup, Backups, Doubt, Next, STALE_AFTER, Source
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LockMode, Locks, days};
 use etcd_backup_core::restore::LongLock;
+use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 /// A cluster whose snapshots may be locked.
@@ -66,6 +67,15 @@ impl Lockable<'_> {
             Loss::Yes(last_good) => last_good.and_then(|backup| self.long_lock(&backup)),
         };
         step.unwrap_or(LockStep::Nothing)
+    }
+
+    /// Whether DLM has taken no snapshot since the last long lock, and no backup shows a loss of data.
+    pub fn has_lock_for_outage(&self, last_by_dlm: Option<Timestamp>) -> bool {
+        let backups = self.backups;
+        let read = backups.all.iter().filter(|one| !one.is_pending && !backups.is_unread(one));
+        let mut newest = read.unique_by(|one| &one.member);
+        self.last_long_lock.is_some_and(|lock| Some(lock.at) > last_by_dlm)
+            && !newest.any(|one| backups.is_damaged(one) || backups.is_doubtful(one))
     }
 
     /// There is a loss unless a snapshot since the due run has the present data, or may still turn out so.
@@ -201,7 +211,6 @@ impl Lockable<'_> {
 mod tests {
     use etcd_backup_core::backup::{BackupMetadata, Verification};
     use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock};
-    use itertools::Itertools;
 
     use super::*;
 

@@ -51,6 +51,8 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         warnings.extend(encryption_config_warning(situation, &backup, data.as_ref()));
     }
     warnings.extend(is_new.then_some(Warning::NewKeys));
+    let loss = situation.backups.loss(now).filter(|_| situation.event.wants_newest() && data.is_some());
+    warnings.extend(loss.filter(|loss| !loss.has_kubernetes).map(|loss| Warning::Emptied(loss.backup.at)));
     warnings.extend(situation.backups.is_accepted_unreadable().then_some(Warning::AcceptedUnreadable));
     if situation.event.wants_newest() && has_older_copies(situation) {
         warnings.push(Warning::OlderCopies);

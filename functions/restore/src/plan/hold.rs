@@ -89,6 +89,7 @@ fn meaning(warning: &Warning, plan: &Plan, situation: &Situation) -> Meaning {
         | Warning::StateStore(_)
         | Warning::ImageUnchecked(_)
         | Warning::DlmUnread(_)
+        | Warning::Emptied(_)
         | Warning::OlderThanSpec(_)
         | Warning::NewKeys
         | Warning::NoNode(_)
@@ -178,8 +179,10 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let asked_for = || backups.all.iter().filter(|one| event.at.is_none_or(|at| one.at <= at));
     // etcd only changes with a quorum. So if most members have a good snapshot, those of the others have nothing newer.
     let good = asked_for().filter(|one| one.member.is_some() && backups.metadata(one).is_some());
-    let settled_at =
-        good.unique_by(|one| &one.member).nth(metadata.members.len() / 2).map(|one| one.at + TAKEN_TOGETHER);
+    let settled_at = good
+        .unique_by(|one| &one.member)
+        .nth(metadata.members.iter().unique().count() / 2)
+        .map(|one| one.at + TAKEN_TOGETHER);
     let after = |margin: SignedDuration| {
         let newer = asked_for().filter(move |one| one.at > state_at + margin);
         newer.filter(|one| {

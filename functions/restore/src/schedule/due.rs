@@ -2,7 +2,7 @@
 
 use etcd_backup_core::dlm::SnapshotSchedule;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Check, DailyRun, Job, Problem, Restore, Stage};
+use etcd_backup_core::restore::{Attempts, Check, DailyRun, Job, Problem, Restore, Stage};
 use etcd_backup_core::runs::STARTED_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
@@ -93,6 +93,9 @@ pub fn with_work(remembered: &Remembered, found: Option<&Found>, settings: &Sett
         {
             if has_work { run.jobs[job].wanted_at = Some(now) } else { run.jobs[job].drop_work() }
         }
+    }
+    if !settings.deletes_root_snapshots {
+        run.jobs[Job::CleanUp] = Attempts::default();
     }
     // A check that has read the backups shows that they can be read again, whoever has asked for it.
     if let Some(check) = remembered.check.as_ref().filter(|check| check.is_restorable().is_some()) {

@@ -18,6 +18,8 @@ use crate::context::Context;
 pub struct Found {
     /// Those of `main`.
     pub volumes: Vec<Volume>,
+    /// When the newest blank volume of another etcd cluster was created.
+    pub other_created_at: Option<Timestamp>,
     pub is_off: bool,
     /// See [`is_parked`].
     is_stopped: bool,
@@ -79,6 +81,9 @@ pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName,
             // Only a node that is seen to run outranks the groups. The audit reports a read that keeps failing.
             found.is_stopped = nodes.ok().is_none_or(|read| is_parked(Some(0), &found.volumes, &read.nodes));
         }
+        let others = etcd.get(name).into_iter().flat_map(|etcd| &etcd.volumes).filter(|(key, _)| !key.is_main());
+        let blank = others.flat_map(|(_, own)| own).filter(|volume| !volume.is_from_snapshot);
+        found.other_created_at = blank.map(|volume| volume.created).max();
         found.is_off = etcd.get(name).is_some_and(Cluster::is_off);
     }
     Ok(clusters)

@@ -1,13 +1,13 @@
 //! The schedule's work on one cluster: the jobs that are due, and the review of its check.
 
 use etcd_backup_backups::state_store;
-use etcd_backup_core::cluster::{Cluster, Volume};
+use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, DailyRun, Job, Problem, Record};
 use etcd_backup_records::{Remembered, daily_run_key};
 use jiff::{SignedDuration, Timestamp};
 
-use super::found::unknown_restore_started_at;
+use super::found::{Found, unknown_restore_started_at};
 use super::jobs::{self, Visit, within_limit};
 use super::{command, due, log_failure, resume};
 use crate::context::Context;
@@ -171,10 +171,9 @@ impl Visit<'_> {
                 return;
             }
             keysets::note(context, cluster, &remembered.keysets(&etcd), &store).await;
-            let created_at = main.and_then(|main| main.created_at);
+            let created_at = main.and_then(|main| main.created_at).max(etcd.created_blank_at());
             let began_anew_at = created_at.max(unknown_restore_started_at(cluster, remembered, found));
-            if lacks_evidence(check, &found.volumes, began_anew_at, Timestamp::now()) || is_solved(context, check).await
-            {
+            if lacks_evidence(check, found, began_anew_at, Timestamp::now()) || is_solved(context, check).await {
                 run.jobs[Job::Check].wanted_at.get_or_insert(Timestamp::now());
             }
         };
@@ -185,10 +184,11 @@ impl Visit<'_> {
 /// Whether a newer backup may settle what a check could not.
 ///
 /// `began_anew_at` is when etcd-manager has created a new etcd, or somebody has restored data that the stack doesn't know.
-fn lacks_evidence(check: &Check, volumes: &[Volume], began_anew_at: Option<Timestamp>, now: Timestamp) -> bool {
+fn lacks_evidence(check: &Check, found: &Found, began_anew_at: Option<Timestamp>, now: Timestamp) -> bool {
     let is_recent = |time: Timestamp| now < time + EVIDENCE_AWAITED;
     let has_unfilled_member = check.outcome.as_ref().is_ok_and(|plan| plan.has_unfilled_member);
-    has_unfilled_member && volumes.iter().any(|volume| is_recent(volume.created))
+    has_unfilled_member && found.volumes.iter().any(|volume| is_recent(volume.created))
+        || found.other_created_at.is_some_and(|at| is_recent(at) && (has_unfilled_member || check.began_at < at))
         || began_anew_at.is_some_and(|at| is_recent(at) && !check.covers(at))
 }
 

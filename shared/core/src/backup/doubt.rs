@@ -203,7 +203,7 @@ impl Backups {
             let since = accepted.iter().filter(|(one, data)| data.state_at(one.at) > loss.at).collect_vec();
             let members = since.iter().filter_map(|(one, _)| one.member.as_ref()).unique().count();
             accepted.iter().all(|(one, _)| is_later(one, loss))
-                && since.iter().any(|(one, data)| one.member.is_none() || is_quorum(members, data.member_ids.len()))
+                && since.iter().any(|(one, data)| one.member.is_none() || is_quorum(members, data.member_count()))
         };
         doubtful.into_iter().map(|(one, _)| one).find(|loss| !accepted.is_empty() && !is_over(loss))
     }

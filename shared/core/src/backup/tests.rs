@@ -13,7 +13,7 @@ const NOW: Timestamp = Timestamp::constant(1_795_332_600, 0);
 ///
 /// `A`, `B` and `C` are good and belong to the Kubernetes cluster with this id. `a` is the same with data that is 10
 /// days old, and `f` is a faulty `A`. `x` is damaged, `!` can't be read, `?` was never read, `p` is pending, and
-/// `-` doesn't exist.
+/// `-` doesn't exist. `e` has no `kube-system`.
 fn backups(sources: &str) -> Backups {
     let mut all = Vec::new();
     let mut known = BTreeMap::new();
@@ -37,6 +37,7 @@ fn backups(sources: &str) -> Backups {
             let verification = match backup {
                 '-' => continue,
                 '?' | 'p' => None,
+                'e' => Some(Verification::Damaged(Reason::NoKubernetes)),
                 'x' => Some(Verification::Damaged("a reason".to_owned().into())),
                 '!' => Some(Verification::Unreadable("a reason".to_owned().into())),
                 'a' => Some(metadata(10)),
@@ -278,6 +279,79 @@ fn a_doubtful_member_counts_until_all_backups_of_the_accepted_cluster_are_later(
     for (sources, expected) in [("AA BA", true), ("AB -B", false), ("AA AA", false)] {
         let backups = with_accepted(sources, "A", 9);
         assert_eq!(backups.doubtful_candidate().is_some(), expected, "{sources}");
+    }
+}
+
+#[test]
+fn the_data_is_lost_if_kops_or_most_members_show_that() {
+    // The first source is kops.
+    let of = |sources: &str, days| {
+        let mut backups = with_accepted(sources, "A", days);
+        for one in backups.all.iter_mut().filter(|one| one.member.as_deref() == Some("0")) {
+            (one.source, one.member) = (Source::StateStore, None);
+        }
+        backups
+    };
+    let loss = |backups: Backups| backups.loss(NOW).map(|loss| loss.backup.id.to_string()).unwrap_or_default();
+    for (sources, days, expected) in [
+        ("A A A A", 9, ""),
+        ("e A A A", 9, "0-0"),
+        ("B -A -A -A", 9, "0-0"),
+        ("?xe --A", 9, "0-2"),
+        ("Ae", 9, ""),
+        ("x! xA", 9, ""),
+        ("- e", 9, "1-0"),
+        ("- e B A", 9, "1-0"),
+        ("- A A B", 9, ""),
+        ("- x x e", 9, ""),
+        ("- xe xe A", 9, "1-1"),
+        ("a e e a", 9, "1-0"),
+        // The data has come back.
+        ("A -e -e -e", 9, ""),
+        ("-e A A -e", 9, ""),
+        ("-e a a -e", 9, "0-1"),
+        // The cluster was chosen since.
+        ("-e -e", 0, ""),
+    ] {
+        assert_eq!(loss(of(sources, days)), expected, "{sources}");
+    }
+    assert_eq!(loss(Backups { accepted: None, ..of("e e", 9) }), "");
+    assert_eq!(loss(Backups { volumes_restored_at: Some(NOW - 1.hour()), ..of("-e -e", 9) }), "");
+    assert_eq!(loss(Backups { volumes_restored_at: Some(NOW - 1.hour()), ..of("e -e", 9) }), "0-0");
+    let mut shrunk = of("- e a a", 9);
+    shrunk.accepted.as_mut().unwrap().data.as_mut().unwrap().members = vec!["1".to_owned()];
+    assert_eq!(loss(shrunk), "1-0");
+    for (sources, expected) in [("B B", true), ("e -B", false), ("A A A B", false)] {
+        assert_eq!(of(sources, 9).has_new_cluster(NOW), expected, "{sources}");
+    }
+}
+
+#[test]
+fn within_one_etcd_an_encrypted_kube_system_is_known_by_its_revision() {
+    let encrypted = |member, revision, installed_at_revision| BackupMetadata {
+        member_ids: vec![member],
+        revision,
+        installed_at_revision,
+        ..BackupMetadata::default()
+    };
+    for (earlier, later, expected) in [
+        (Some(5), encrypted(1, 2_000, Some(5)), false),
+        (Some(5), encrypted(1, 2_000, Some(1_500)), true),
+        (Some(5), encrypted(2, 2_000, Some(1_500)), false),
+        // The record is from before this field.
+        (None, encrypted(1, 2_000, Some(5)), false),
+        (None, encrypted(1, 2_000, Some(1_500)), true),
+    ] {
+        assert_eq!(later.is_other_cluster(&encrypted(1, 1_000, earlier)), expected, "{later:?}");
+    }
+}
+
+#[test]
+fn zombies_are_no_members() {
+    for (stored, listed, count) in [("abc", "abc", 3), ("aabbcc", "abc", 3), ("aabc", "a", 3), ("aa", "a", 1)] {
+        let members = stored.chars().map(String::from).collect_vec();
+        let data = BackupMetadata { member_ids: vec![0; members.len()], members, ..BackupMetadata::default() };
+        assert_eq!((data.listed_members([].into_iter()).concat().as_str(), data.member_count()), (listed, count));
     }
 }
 

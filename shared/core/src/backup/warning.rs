@@ -108,9 +108,9 @@ pub struct Doubtful {
     pub is_rival: bool,
     /// Whether a restore that the stack doesn't know has brought this data, so that somebody probably wants it.
     pub is_restored: bool,
-    /// See [`Health::lacks_data`](crate::health::Health::lacks_data). It isn't stored, because it may change any time.
+    /// Whether `accept` would refuse. It isn't stored, because it may change any time.
     #[serde(skip)]
-    pub lacks_data: bool,
+    pub is_unacceptable: bool,
 }
 
 /// Why etcd's write-ahead log (WAL) doesn't give the state at a time.
@@ -158,14 +158,14 @@ impl NoReplay {
 impl Doubtful {
     /// A doubtful backup about which nothing else was looked up.
     pub fn new(backup: &Backup) -> Self {
-        Self { backup: backup.clone(), earlier: None, is_rival: false, is_restored: false, lacks_data: false }
+        Self { backup: backup.clone(), earlier: None, is_rival: false, is_restored: false, is_unacceptable: false }
     }
 
     /// Why a plan is refused, with a command for each cluster that the person may want. The likelier one is first.
     pub fn refusal(&self, request: &Request) -> Advice {
         let Request { cluster, shell, .. } = *request;
         let anyway = advice!("To use the newest backup anyway:").command(request.with_backup(&self.backup.id));
-        let accept = (!self.lacks_data).then(|| shell.offer_accept(cluster));
+        let accept = (!self.is_unacceptable).then(|| shell.offer_accept(cluster));
         if self.is_rival {
             self.text(request).then(anyway)
         } else if self.is_restored {

@@ -60,9 +60,10 @@ impl Check {
         }
     }
 
-    /// The warning about missing keysets. The audit sees those itself, so [`Self::is_restorable`] ignores them.
-    pub fn missing_keysets(&self) -> Option<&Warning> {
-        self.outcome.as_ref().ok()?.warnings.iter().find(|warning| matches!(warning, Warning::KeysetsMissing(_)))
+    /// The warning about lost keysets or data. The audit sees those itself, so [`Self::is_restorable`] ignores them.
+    pub fn loss(&self) -> Option<&Warning> {
+        let is_loss = |warning: &&Warning| matches!(warning, Warning::KeysetsMissing(_) | Warning::Emptied(_));
+        self.outcome.as_ref().ok()?.warnings.iter().find(is_loss)
     }
 
     /// A plan only warns of a KMS key that it may not use, so that a person can still try. A check doesn't pass.

@@ -27,6 +27,8 @@ pub enum Warning {
     OlderThanSpec(String),
     NewerThanSpec(String),
     Discarded(Box<Event>),
+    /// A backup from this time has no `kube-system`: see [`Backups::loss`](crate::backup::Backups::loss).
+    Emptied(Timestamp),
     // A cluster that was deleted and created again
     NoEncryptionConfig(Vec<String>),
     OldEncryptionKey(Vec<String>),
@@ -93,7 +95,9 @@ impl Warning {
                 return Some(Self::Backup(BackupWarning::NoReplay(*at, NoReplay::NotAwaited)));
             }
             Self::TakesOver(_) | Self::Unfinished { .. } => stage >= Stage::Done,
-            Self::Backup(BackupWarning::OtherCluster { .. }) | Self::AcceptedUnreadable => is_restored,
+            Self::Backup(BackupWarning::OtherCluster { .. }) | Self::AcceptedUnreadable | Self::Emptied(_) => {
+                is_restored
+            }
             Self::KeyUnusable(..) => stage == Stage::Done,
             Self::AlreadyRestored(..) | Self::SameBackup(_) => true,
             _ => false,
@@ -129,6 +133,11 @@ impl Warning {
                  as then:"
             )
             .command(earlier.command(shell)),
+            Self::Emptied(at) => advice!(
+                "etcd may have lost its data: its backup from {} has no namespace kube-system. The plan has the last \
+                 good backup from before that.",
+                utc(*at)
+            ),
             Self::NoEncryptionConfig(names) => advice!(
                 "The backup has objects that are encrypted with the key {}, but kops's spec has no encryptionConfig. \
                  Before you restore, give kops the old one, or the API server never gets ready.",

@@ -86,6 +86,8 @@ enum Ending {
     NeverRestored,
     #[strum(to_string = "unsolved, excluded from the audit")]
     Excluded,
+    #[strum(to_string = "ended with unverified data")]
+    Unverified,
 }
 
 impl Day {
@@ -160,6 +162,7 @@ impl ReportedIncident {
                 Some(End::Accepted) => Ending::Accepted,
                 Some(End::Deleted) => Ending::NeverRestored,
                 Some(End::Excluded) => Ending::Excluded,
+                Some(End::Unverified) => Ending::Unverified,
             },
             alert_sent: entry.was_sent,
         }
