@@ -237,7 +237,8 @@ def test_a_file_that_brings_the_accepted_cluster_back_is_resolved_with_its_first
     when_first(aws, "CreateVolume", lambda: aws.clock.after(3, lambda: cluster.back_up_by_kops(STORE)))
     aws.first_backup_seconds = (150, 4)
     with aws.schedule():
-        assert aws.command("restore", NAME, "--file", tmp_path / "db", "--state", STORE, "-y").returncode == 0
+        line = ("restore", NAME, "--file", tmp_path / "db", "--state", STORE)
+        assert aws.command(*line, typed=f"{NAME}\n").returncode == 0
         aws.advance(minutes=2)
     assert aws.invoke("audit", {"alert": "changes"})["findings"] == []
     assert stack.run(minutes=30) == [RESOLVED]

@@ -99,6 +99,7 @@ def test_an_emptied_etcd_stays_critical_whoever_checks_it(aws, stack, cluster):
     aws.advance(minutes=1)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     write_created(aws, cluster)
+    cluster.back_up_by_kops(STORE)
     assert aws.command("audit").returncode == 3
     assert stack.run(minutes=30) == [f"CRITICAL: data may be lost for {NAME}"]
     assert stack.run(minutes=45) == [] and "another Kubernetes cluster" in stack.text
@@ -142,10 +143,10 @@ def test_a_daily_check_that_aws_has_refused_is_repeated(aws, stack):
     assert stack.run(minutes=30) == [] and stack.text.startswith("OK")
 
 
-def test_a_harmless_repair_of_the_control_file_ends_by_itself(aws, stack, cluster):
+def test_a_harmless_repair_of_the_control_file_is_no_loss(aws, stack, cluster):
     aws.advance(minutes=1)
     write_created(aws, cluster)
-    assert aws.command("audit").returncode == 3
+    assert aws.command("audit").returncode == 0
     assert stack.run(minutes=30) == [] and stack.text.startswith("OK")
 
 
@@ -160,13 +161,13 @@ def test_a_lost_member_is_only_resolved_when_it_has_data(aws, stack, is_filled):
     node = cluster.attached()["main/b"]
     cluster.lose_volumes("main/b")
     assert stack.run(minutes=30) == [MEMBER_LOST]
+    aws.never_join.update([] if is_filled else ["main/b"])
     cluster.update_by_kops()
     aws.boto("ec2").terminate_instances(InstanceIds=[node])
     aws.advance(minutes=2)
     if is_filled:
         assert stack.run(minutes=75) == [f"RESOLVED: member lost for {NAME}"]
         return
-    put_on(aws, cluster, {"main/b": None})
     # For half an hour, it is only a doubt. So the finding is news again.
     assert stack.run(hours=2) == [MEMBER_LOST] and "explain one-lost-member" in stack.text
     cluster.lose_volumes("main/c")

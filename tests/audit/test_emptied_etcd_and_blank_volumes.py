@@ -8,8 +8,8 @@ import pytest
 from harness.copies import Backups, Data
 from harness.emulated_aws.control_plane import fill_blank_members
 from harness.images import emptied_image, put_on, replaced_image
-from harness.restore_helpers import ask, calls_of, refusal
-from harness.stack import STORE, Stack, at_time, down
+from harness.restore_helpers import ask, calls_of, plan, refusal
+from harness.stack import STORE, Stack, at_time, delete_policy, down
 
 pytestmark = pytest.mark.slow
 
@@ -100,6 +100,14 @@ def test_a_member_of_events_is_lost_until_its_new_volume_has_a_database(aws, sta
     assert not read & {cluster.volumes["events/a"], cluster.volumes["events/b"]}
 
 
+def test_time_alone_does_not_show_that_a_member_of_events_has_joined(aws, stack):
+    cluster = running(stack, nodes=3)
+    replace_volume(aws, stack, cluster, "events/c")
+    delete_policy(aws)
+    aws.advance(hours=49)
+    assert not beginning_with("RESOLVED", stack.run(minutes=45, only=("restore", "audit")))
+
+
 def test_a_member_that_joins_just_after_the_hourly_snapshots_alerts_no_second_time(aws, stack):
     cluster = running(stack, nodes=3)
     at_time(aws, "09:16")
@@ -136,3 +144,28 @@ def test_zombies_in_the_list_of_members_are_not_counted(aws, stack, tmp_path):
         assert stack.run(minutes=15) == []
     reads = [call for call in calls_of(aws, "GetObject") if call.parameters["Key"].endswith(".gz")]
     assert stack.text.startswith("OK") and len(reads) <= 4
+
+
+@pytest.mark.parametrize("zombies", ["a", "bc"])
+def test_zombies_hide_no_member_whose_volume_is_lost(aws, stack, tmp_path, zombies):
+    aws.dlm_misses_runs = True
+    backups = Backups(aws, tmp_path)
+    backups.by_kops(Data(50_000, aws.now, zombies=zombies))
+    stack.run(minutes=15)
+    if zombies == "bc":
+        backups.cluster.stop_node("main/a")
+    backups.cluster.lose_volumes("main/b", "main/c")
+    aws.advance(minutes=1)
+    planned = plan(aws, backups.cluster)
+    assert planned["cluster_state"] == "no_quorum" and backups.cluster.volumes["main/a"] in planned["held_because"]
+
+
+def test_a_cluster_that_is_rebuilt_with_fewer_members_can_be_accepted_without_a_state_store(aws):
+    stack = Stack(aws, STATE_STORE="none")
+    stack.delete(running(stack, nodes=3))
+    aws.advance(minutes=10)
+    smaller = aws.cluster(control_plane_nodes=1)
+    put_on(aws, smaller, {"main/a": replaced_image("main", "a", "a")})
+    aws.advance(minutes=40)
+    smaller.back_up()
+    assert aws.command("accept", NAME, "--yes").returncode == 0

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
+from harness.images import damaged, put_on, sound_image
 from harness.restore_helpers import calls_of
 from harness.stack import STORE, Stack, at_time, delete_policy, down, report
 
@@ -13,8 +14,8 @@ pytestmark = pytest.mark.slow
 NAME, DEV = "k8s.mycompany.tld", "dev.mycompany.tld"
 
 
-def own_policy(aws, cluster, copies_tags=True):
-    schedule = {"Name": "Nightly", "CopyTags": copies_tags, "RetainRule": {"Count": 7}}
+def own_policy(aws, cluster, copies_tags=True, **more):
+    schedule = {"Name": "Nightly", "CopyTags": copies_tags, "RetainRule": {"Count": 7}, **more}
     schedule["CreateRule"] = {"Interval": 24, "IntervalUnit": "HOURS", "Times": ["02:00"]}
     details = {"ResourceTypes": ["VOLUME"], "TargetTags": [{"Key": "KubernetesCluster", "Value": cluster}]}
     trust = {"Effect": "Allow", "Action": "sts:AssumeRole", "Principal": {"Service": "dlm.amazonaws.com"}}
@@ -72,8 +73,23 @@ def test_a_cluster_that_only_another_policy_takes(aws, copies_tags):
     assert bool(critical) != copies_tags
     if copies_tags:
         assert id in stack.text and stack.text.startswith("WARNING")
+        assert {call.parameters["LockDuration"] for call in calls_of(aws, "LockSnapshot")} == {7}
         aws.policies[id].details["Schedules"][0]["CreateRule"] = {"CronExpression": "cron(0 2 1 1 ? *)"}
-        assert f"CRITICAL: snapshot missing for {DEV}" in mornings(aws, stack, 2)
+        # The next run is still made.
+        assert [mornings(aws, stack, 2), mornings(aws, stack, 1)] == [[], [f"CRITICAL: snapshot missing for {DEV}"]]
+
+
+def test_a_tag_that_stops_another_policy_hides_no_stop_of_ours(aws):
+    stack = Stack(aws, TARGET_TAGS=f"KubernetesCluster={NAME}")
+    stack.add_cluster()
+    dev = stack.add_cluster(DEV)
+    id = own_policy(aws, DEV, TagsToAdd=[{"Key": "team", "Value": "platform"}])
+    mornings(aws, stack, 1)
+    aws.ec2.tags[dev.volumes["main/a"]]["team"] = "web"
+    aws.dlm_misses_runs = True
+    assert any(subject.startswith("CRITICAL: snapshot missing") for subject in mornings(aws, stack, 1))
+    assert ("snapshot_missing", NAME) in [(one["kind"], one.get("cluster")) for one in stack.audits[-1]["findings"]]
+    assert f"the DLM policy {id} also adds it" in stack.text
 
 
 def test_the_table_and_the_finding_count_the_same_missed_runs(aws):
@@ -89,9 +105,10 @@ def test_the_table_and_the_finding_count_the_same_missed_runs(aws):
     assert "4/8" in stack.text and stack.text.startswith("WARNING") and "4 of the last 8" in stack.text, stack.text
 
 
-def test_backups_by_hand_get_one_long_lock_until_there_is_a_loss(aws):
+def test_backups_by_hand_get_one_long_lock_until_there_is_a_loss(aws, tmp_path):
     stack = Stack(aws)
-    cluster = stack.add_cluster()
+    cluster = stack.add_cluster(control_plane_nodes=3, etcd_clusters=("main",))
+    put_on(aws, cluster, {"main/c": damaged(sound_image("main", "abc", "c"), tmp_path)})
     mornings(aws, stack, 2)
     aws.dlm_misses_runs = True
 

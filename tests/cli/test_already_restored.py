@@ -106,7 +106,7 @@ def test_yes_does_not_restore_twice(aws, cluster, tmp_path, way):
 
 def test_yes_is_refused_with_any_backup_until_24_hours_have_passed(aws, cluster):
     at = f"{aws.now:%FT%TZ}"
-    first = restore(aws, "--at", at, "--yes")
+    first = restore(aws, "--id", restore(aws, "--at", at, "--dry-run")["restore_id"], "--yes")
     aws.advance(hours=23, minutes=50)
     for options in (("--at", at), ("--backup", first["backup"]["id"]), ("--copy",), LOCAL):
         assert refused(aws, *options)["errorType"] == "AlreadyRestored"

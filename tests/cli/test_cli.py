@@ -465,7 +465,8 @@ def test_exit_codes_never_claim_a_restore_that_does_not_serve(aws, cluster):
 
 def test_an_interrupted_restore_without_a_stack_is_found_again_and_not_left_behind(aws, cluster):
     aws.has_stack = False
-    command = start(aws, f"restore {NAME} --at 5m --yes")
+    planned = answer_of(aws, f"restore {NAME} --at 5m --dry-run")
+    command = start(aws, f"restore {NAME} --id {planned['restore_id']} --yes")
     wait_for_call(aws, "CreateVolume")
     command.kill()
     aws.advance(minutes=2)

@@ -31,6 +31,7 @@ def create(aws, bucket="my-kops-state"):
     cluster = aws.cluster(NAME, control_plane_nodes=1, etcd_clusters=("main",))
     aws.settings["STATE_STORE"] = store = cluster.write_control_files(bucket)
     cluster.write_spec(store, more={"encryptionConfig": True})
+    aws.boto("s3").put_object(**cluster.file_in(store, "secrets/encryptionconfig"), Body=b"key")
     aws.advance(minutes=12)
     return cluster
 
@@ -150,7 +151,7 @@ def test_the_guide_brings_a_cluster_back_in_an_empty_account(aws, cluster):
     bring_back = f"CLUSTER={NAME}\nkops() {{ :; }}\n" + create_again.replace("eu-west-1", aws.region)
     run_with_real_cli(bring_back, aws.environment_of("person"), Path("copy"))
     copied = {file["Key"].split("/")[1] for file in s3.list_objects_v2(Bucket=bucket)["Contents"]}
-    assert copied == {"pki", "cluster-completed.spec"}
+    assert copied == {"pki", "secrets", "cluster-completed.spec"}
     cluster = create(aws, bucket)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     for file in backups_by_kops(aws, bucket):
@@ -201,7 +202,9 @@ def test_a_cluster_that_kops_has_just_created_is_waited_for(aws, cluster):
     assert "Wait until etcd has started" in error["errorMessage"] and "Write the file" not in error["errorMessage"]
     [wait] = re.findall("kops validate .*", error["errorMessage"])
     run_bash(aws, wait, kops=kops_of(cluster))
-    assert answer_of(aws, "restore --file own.db --yes")["healthy"]
+    held = answer_of(aws, "restore --file own.db --yes", 1)
+    assert "may lack a key" in held["held_because"]
+    assert answer_of(aws, f"restore --id {held['restore_id']} --local --yes")["healthy"]
 
 
 def test_an_old_cluster_with_the_same_files_is_not_waited_for(aws, cluster):

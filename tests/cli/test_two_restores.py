@@ -62,10 +62,11 @@ def test_the_topic_hears_of_a_restore_that_a_person_has_agreed_to_replace(aws, c
 
 def test_yes_replaces_a_restore_that_has_stopped(aws):
     cluster = small_cluster(aws, etcd_clusters=("main", "events"))
+    earlier = ("--backup", cluster.back_up()["main/a"])
     aws.advance(hours=1)
     stopped = stopped_at(aws, cluster, "replacing_control_plane")
     answer = json.loads(
-        aws.command("restore", NAME, *EARLIER, "--kms-key", "alias/aws/ebs", "--yes", "-o", "json").stdout
+        aws.command("restore", NAME, *earlier, "--kms-key", "alias/aws/ebs", "--yes", "-o", "json").stdout
     )
     assert answer["stage"] == "done" and stopped["restore_id"] in answer["warnings"][0]
     assert "unfinished" not in answer["text"] and status_of(aws, cluster)["warnings"] == []

@@ -18,6 +18,7 @@ from zipfile import ZipFile
 import boto3
 import pytest
 from botocore.exceptions import ClientError
+from moto.s3.models import s3_backends
 
 from harness.aws import SCHEDULED_EVENT
 from harness.emulated_aws.ec2 import tag_list
@@ -196,7 +197,13 @@ class DeployedFunction:
 
 
 def leave_root_snapshot(aws, cluster, policy_id, role):
-    """It is of a node that was replaced a month ago."""
+    """It is of a node that was replaced a month ago, when the cluster had its volumes and keys already."""
+    created = aws.now - timedelta(days=40)
+    for id in cluster.volumes.values():
+        aws.ec2.volumes[id].create_time = f"{created:%FT%T}.000Z"
+    for key, file in s3_backends[aws.account]["aws"].buckets[STATE_STORE].keys.items():
+        if "/pki/" in key:
+            file.last_modified = created
     volume = aws.boto("ec2").create_volume(Size=1, AvailabilityZone=f"{aws.region}a")["VolumeId"]
     tags = {"KubernetesCluster": cluster.name, "Name": f"a.masters.{cluster.name}", f"k8s.io/role/{role}": "1"}
     tags |= {"kops.k8s.io/instancegroup": "a", "aws:dlm:lifecycle-policy-id": policy_id}

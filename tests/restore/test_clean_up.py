@@ -9,7 +9,7 @@ from harness.cases import cases
 from harness.emulated_aws.permissions import Need, read_policies
 from harness.images import put_on, replaced_image
 from harness.restore_helpers import apply, calls_of, plan
-from harness.stack import STORE, Stack, at_time, snapshots_of_dlm
+from harness.stack import STORE, Stack, at_time, down, snapshots_of_dlm
 from harness.template import policies
 
 SNAPSHOT = "arn:aws:ec2:eu-west-2::snapshot/snap-0123456789abcdef0"
@@ -236,3 +236,13 @@ def test_the_keys_of_a_cluster_that_was_deleted_and_created_again_stay(aws, then
     stack.run(minutes=15, only=("restore",))
     assert aws.command("prune", cluster.name, "--yes", "--state", STORE).returncode == 0
     assert len(snapshots_of(aws, root)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["secrets/encryptionconfig", "cluster-completed.spec"])
+def test_it_is_held_while_the_encryption_config_is_unknown(aws, file):
+    stack, cluster, root = after_rolling_update(aws)
+    cluster.write_spec(STORE, more={"encryptionConfig": True})
+    down(aws, "s3", "ListObjectsV2", "AccessDenied", 403).parameters = {"Prefix": cluster.file_in(STORE, file)["Key"]}
+    stack.run(minutes=15, only=("restore",))
+    assert len(snapshots_of(aws, root)) == 2

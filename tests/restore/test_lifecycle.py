@@ -66,7 +66,7 @@ def test_a_name_alone_only_plans_if_a_volume_of_main_is_left(aws, removed):
         aws.advance(minutes=3)
     assert (answer["stage"], changes(aws)) == ("planned", [])
     assert volumes_of(answer, "old_volume_id")["main/c"] == left
-    assert f"has not begun, because the cluster still has the volume {left}" in answer["text"]
+    assert f"has not begun, because the volume {left}" in answer["text"]
     [command] = re.findall(f"^etcd-backup restore .* --id {answer['restore_id']} .*", answer["text"], re.MULTILINE)
     assert refusal(ask, aws, cluster, "status").type == "RestoreNotFound"
     assert (invoke_offered(aws, command)["stage"], changes(aws)) == ("planned", [])

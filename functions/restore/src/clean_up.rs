@@ -121,6 +121,9 @@ pub async fn root_snapshots(
 fn has_keys_since(catalog: &Catalog, expected: &Keysets) -> Result<Option<Timestamp>, Problem> {
     let store = &catalog.state_store;
     prune::keys_written_at(catalog).map_err(AwsError::clone)?;
+    if let Some(error) = store.encryption_config_error() {
+        return Err(error.clone().into());
+    }
     store.check_boot()?;
     if let Some(missing) = expected.missing(&store.keys) {
         return Err(StateStoreError::KeysetsMissing(missing).into());

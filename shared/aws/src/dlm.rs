@@ -198,7 +198,12 @@ pub fn duplicate_tags(details: &PolicyDetails, volumes: &[Volume]) -> Vec<Duplic
     let is_needed = |key: &str| is_needed_by_kops(key) || target_keys(details).any(|target| target == key);
     by_key
         .into_iter()
-        .map(|(key, volumes)| DuplicateTag { key: key.to_owned(), volumes, is_needed: is_needed(key) })
+        .map(|(key, volumes)| DuplicateTag {
+            key: key.to_owned(),
+            volumes,
+            is_needed: is_needed(key),
+            other_policy: None,
+        })
         .collect()
 }
 

@@ -104,8 +104,7 @@ impl<'a> Catalog<'a> {
         };
         let mut restores = times_of_restores(&snapshots);
         restores.extend(recorded.done().map(|restore| restore.started_at));
-        let mut backups =
-            Backups { all: Vec::new(), known, volumes_restored_at: etcd.restored_at(), restores, accepted };
+        let mut backups = Backups { known, restores, accepted, ..Backups::of_volumes(&etcd) };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
         if snapshots.is_empty() && backups.all.is_empty() {
             snapshots = ec2::search_snapshots(aws, cluster).await?;

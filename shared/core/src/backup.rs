@@ -32,7 +32,7 @@ pub use self::selector::{Request, Selector, check_not_future};
 pub use self::warning::{BackupWarning, Doubtful, NoReplay};
 use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState, Volume};
 use crate::format::{Truncated, count, list};
-use crate::ids::{BackupId, MemberKey, VolumeId};
+use crate::ids::{BackupId, VolumeId};
 use crate::state_store::{BackupStore, KopsBackup};
 
 /// Only a restore by this project gives etcd such a revision, which is then a time in microseconds since 1970.
@@ -310,14 +310,14 @@ impl BackupMetadata {
     /// The members that `etcdctl member list` would show, each once. `volumes` are those of the cluster.
     ///
     /// Before 3.5.26, etcd keeps the old members in its database after a restore by hand (etcd's issue 20967). A name
-    /// that is there less often than another one is only such a zombie, unless a node has attached its volume.
+    /// that is there less often than another one is only such a zombie, unless the tags of the volumes in use name it.
     pub fn listed_members<'a>(&self, volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {
-        let attached = volumes.filter(|volume| volume.attachment.is_some()).filter_map(|volume| volume.tags.owner());
-        let attached = attached.map(|(_, key)| key).filter(MemberKey::is_main).collect_vec();
+        let memberships = volumes.filter_map(|one| Some((one.attachment.is_some(), one.tags.membership()?.ok()?)));
+        let in_use = memberships.filter(|(_, tag)| tag.key.is_main()).max_set_by_key(|(is_attached, _)| *is_attached);
+        let tagged = in_use.iter().flat_map(|(_, tag)| tag.all_members.iter().chain([&tag.key])).collect_vec();
         let counts = self.members.iter().counts();
-        let is_real = |name: &&String| {
-            counts.get(name) == counts.values().max() || attached.iter().any(|key| key.member == **name)
-        };
+        let is_real =
+            |name: &&String| counts.get(name) == counts.values().max() || tagged.iter().any(|key| key.member == **name);
         self.members.iter().unique().filter(is_real).cloned().collect()
     }
 }

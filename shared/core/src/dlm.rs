@@ -102,14 +102,18 @@ pub struct DuplicateTag {
     pub volumes: Vec<VolumeId>,
     /// Whether control-plane nodes, kops or the policy find the volumes by it.
     pub is_needed: bool,
+    /// The id of the policy that it stops, if that is somebody else's, and only takes some of the clusters.
+    pub other_policy: Option<String>,
 }
 
 impl DuplicateTag {
     /// Names the tag and its volumes.
     pub fn problem(&self) -> String {
+        let (id, reach) =
+            self.other_policy.as_ref().map_or((String::new(), ", for all clusters"), |id| (format!(" {id}"), ""));
         format!(
-            "The tag {} is on {}, and the DLM policy also adds it to snapshots. So DLM stops the policy at each run, \
-             for all clusters. Enabling it again doesn't help.",
+            "The tag {} is on {}, and the DLM policy{id} also adds it to snapshots. So DLM stops the policy at each \
+             run{reach}. Enabling it again doesn't help.",
             sanitize(&self.key),
             short_list(&self.volumes, 10)
         )

@@ -431,6 +431,9 @@ impl<'a> Observation<'a> {
             Evidence::StillBlank if is_new && self.is_joining(key, volume, all) => Filling::Unproven,
             Evidence::StillBlank => Filling::Stuck,
             Evidence::Inconclusive if is_new => Filling::Unproven,
+            Evidence::Inconclusive if replacements::lacks_snapshot(key, volume, self.etcd, self.backups) => {
+                Filling::Unproven
+            }
             // DLM has deleted the good snapshot that a check has read. A bad one is in `bad_backups`.
             Evidence::Inconclusive => Filling::Done,
         }

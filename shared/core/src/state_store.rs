@@ -94,6 +94,13 @@ impl StateStore {
         self.failure.is_some() || self.warnings.iter().any(|it| matches!(it, StateStoreWarning::SpecUnread(Some(_))))
     }
 
+    /// The error of a call that would have shown whether the cluster needs an encryption config, and has it.
+    pub fn encryption_config_error(&self) -> Option<&AwsError> {
+        use StateStoreWarning::{EncryptionConfigUnknown, SpecUnread};
+        let mut hiding = self.warnings.iter().filter(|it| matches!(it, SpecUnread(_) | EncryptionConfigUnknown(_)));
+        hiding.find_map(StateStoreWarning::aws_error)
+    }
+
     /// The failure, if it may be temporary.
     pub fn outage(&self) -> Option<&AwsError> {
         self.failure.as_ref().filter(|error| error.is_transient)

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from harness.images import with_new_member_id
-
 from moto.ec2.models.instances import InstanceState
 from moto.ec2.utils import convert_tag_spec
+
+from harness.images import with_new_member_id
 
 from .ec2 import volume_state
 

@@ -108,8 +108,7 @@ impl<'a> AuditedCluster<'a> {
         let all_volumes = chain!(listed.volumes.clone(), attached).unique_by(|volume| &volume.id).collect_vec();
         let known = records.map(|records| records.verifications.clone()).unwrap_or_default();
         let accepted = records.and_then(|records| records.accepted.clone());
-        let mut backups =
-            Backups { known, accepted, volumes_restored_at: listed.etcd.restored_at(), ..Backups::default() };
+        let mut backups = Backups { known, accepted, ..Backups::of_volumes(&listed.etcd) };
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
         let data = Data::new(&backups.since_deletion(), records.and_then(|records| records.check.as_ref()), now);
         // While Auto Scaling doesn't answer, a cluster has its groups unless it may be one that was deleted.

@@ -283,8 +283,14 @@ impl Account {
             }
         }
         let ours = account.policy().filter(|_| !account.is_taken_by_others());
-        let working = chain!(ours, account.other_policies());
-        account.duplicate_tags = working.flat_map(|one| dlm::duplicate_tags(&one.details, &account.volumes)).collect();
+        let working = Vec::from_iter(chain!(ours, account.other_policies()));
+        let of_policy = |policy: &&Policy| {
+            let other_policy =
+                (working.len() > 1 && ours.is_none_or(|it| it.id != policy.id)).then(|| policy.id.clone());
+            let found = dlm::duplicate_tags(&policy.details, &account.volumes).into_iter();
+            found.map(move |tag| DuplicateTag { other_policy: other_policy.clone(), ..tag })
+        };
+        account.duplicate_tags = working.iter().flat_map(of_policy).unique_by(|tag| tag.key.clone()).collect();
         account.has_untargeted_volume = !account.is_taken_by_ours();
         Ok(account)
     }
@@ -387,7 +393,12 @@ impl Account {
     /// Whether a finding says that DLM takes no snapshots: `policy_missing`, or `volume_tag_wrong` for a duplicate tag.
     pub fn is_dlm_stopped(&self) -> bool {
         let has_no_policy = self.policy().is_none_or(|policy| policy.state != ENABLED) && !self.is_taken_by_others();
-        has_no_policy && self.has(Source::Dlm) || self.dlm_stop.is_some() || !self.duplicate_tags.is_empty()
+        has_no_policy && self.has(Source::Dlm) || self.dlm_stop.is_some() || self.is_stopped_by_tag()
+    }
+
+    /// Whether a duplicate tag stops our policy, or another one that takes all etcd volumes.
+    pub fn is_stopped_by_tag(&self) -> bool {
+        self.duplicate_tags.iter().any(|tag| tag.other_policy.is_none())
     }
 
     /// Whether our DLM policy has taken a snapshot.

@@ -57,7 +57,7 @@ fn policy_missing(context: &Context) -> Option<Finding> {
             )
         }
         // `volume_stops_dlm` reports the tag. converge enables the policy each hour, so this finding would come and go.
-        Some(policy) if policy.state == ERROR && !account.duplicate_tags.is_empty() => return None,
+        Some(policy) if policy.state == ERROR && account.is_stopped_by_tag() => return None,
         Some(policy) => {
             let why = policy.status_message.trim_end_matches('.');
             let why = if why.is_empty() || why == policy.state { String::new() } else { format!(" {why}.") };

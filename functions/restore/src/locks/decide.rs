@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use etcd_backup_core::backup::{Backup, Backups, Doubt, Next, STALE_AFTER, Source, TAKEN_TOGETHER, Unusable};
+use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LockMode, Locks, days};
 use etcd_backup_core::restore::LongLock;
@@ -69,13 +70,15 @@ impl Lockable<'_> {
         step.unwrap_or(LockStep::Nothing)
     }
 
-    /// Whether DLM has taken no snapshot since the last long lock, and no backup shows a loss of data.
+    /// Whether our schedules have taken no snapshot since the last long lock, and etcd still has its data.
     pub fn has_lock_for_outage(&self, last_by_dlm: Option<Timestamp>) -> bool {
         let backups = self.backups;
-        let read = backups.all.iter().filter(|one| !one.is_pending && !backups.is_unread(one));
-        let mut newest = read.unique_by(|one| &one.member);
+        let read = backups.all.iter().filter(|one| one.member.is_some() && !one.is_pending && !backups.is_unread(one));
+        let newest = read.unique_by(|one| &one.member).collect_vec();
+        let bad = newest.iter().filter(|one| backups.is_damaged(one) || backups.is_doubtful(one));
         self.last_long_lock.is_some_and(|lock| Some(lock.at) > last_by_dlm)
-            && !newest.any(|one| backups.is_damaged(one) || backups.is_doubtful(one))
+            && backups.loss(self.now).is_none()
+            && !is_quorum(bad.count(), newest.len())
     }
 
     /// There is a loss unless a snapshot since the due run has the present data, or may still turn out so.

@@ -325,7 +325,11 @@ fn keep_keys<'a>(items: &mut [Item], roots: &Roots<'a>, facts: &Facts<'a>) -> Re
     let going = deleted(items);
     let staying = with_data.clone().filter(|one| !going.contains(&Resource::Snapshot(one.id.clone())));
     keep(items, PruneReason::Keys, resources(roots.of_volumes(staying.clone())));
-    for last in last_with_data(staying, facts) {
+    // A rollback lacks the tag by which a person may read it, so the volume's other snapshots stand in for it.
+    let rolled_back =
+        BTreeSet::from_iter(staying.clone().filter(|one| is_rollback_of_main(one)).map(|one| &one.volume_id));
+    let standing_in = with_data.clone().filter(|one| rolled_back.contains(&one.volume_id));
+    for last in last_with_data(staying.chain(standing_in), facts) {
         let earlier = roots.until(last.at + SAME_CLUSTER_WITHIN);
         match facts.backups.metadata(&last) {
             Some(data) => keep(items, PruneReason::Keys, resources(roots.last_run(worked_until(&last, data, facts)))),
@@ -350,8 +354,8 @@ fn keep_keys<'a>(items: &mut [Item], roots: &Roots<'a>, facts: &Facts<'a>) -> Re
 ///
 /// That is its newest one that isn't damaged. For a volume that is in use, the chosen backup saves a read.
 fn last_with_data<'a>(snapshots: impl Iterator<Item = &'a Snapshot>, facts: &Facts) -> Vec<Backup> {
-    let completed = snapshots.filter(|one| one.state == SnapshotState::Completed).map(Backup::of_snapshot);
-    let undamaged = completed.filter(|one| !facts.backups.is_damaged(one));
+    let completed = snapshots.filter(|one| one.may_be_of_main() && one.state == SnapshotState::Completed);
+    let undamaged = completed.map(Backup::of_snapshot).filter(|one| !facts.backups.is_damaged(one));
     let last = undamaged.sorted_by_key(|one| Reverse(one.at)).unique_by(|one| one.source.clone());
     let is_in_use = |one: &Backup| matches!((&facts.state, &one.source), (ClusterState::InUse { volumes, .. }, Source::Volume(id)) if volumes.contains(id));
     last.map(|one| facts.chosen.filter(|_| is_in_use(&one)).cloned().unwrap_or(one)).collect()

@@ -73,9 +73,10 @@ impl Backups {
         self.known.get(&backup.id) == Some(&Verification::Damaged(Reason::NoKubernetes))
     }
 
-    /// The members that have snapshots, without those that etcd no longer lists.
+    /// The members that have snapshots, without those that etcd no longer lists, or that a rebuild has left out.
     fn voters<'a>(&self, listed: impl Iterator<Item = &'a String>) -> BTreeSet<&str> {
-        let all = BTreeSet::from_iter(self.all.iter().filter_map(|one| one.member.as_deref()));
+        let since_created = self.all.iter().filter(|one| Some(one.at) >= self.volumes_created_at);
+        let all = BTreeSet::from_iter(since_created.filter_map(|one| one.member.as_deref()));
         let listed = BTreeSet::from_iter(listed.filter_map(|name| all.get(name.as_str()).copied()));
         if listed.is_empty() { all } else { listed }
     }

@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::accepted::Accepted;
 use super::{Backup, BackupMetadata, RENEWED_WITHIN, Source, Unusable, Verification};
+use crate::cluster::Cluster;
 use crate::ids::BackupId;
 
 /// A faulty copy loses against a sound one that is at most this much older. Without a limit, one broken object
@@ -27,6 +28,8 @@ pub struct Backups {
     pub known: BTreeMap<BackupId, Verification>,
     /// When the members' volumes were created, if they were created from snapshots.
     pub volumes_restored_at: Option<Timestamp>,
+    /// When the oldest of them was created, if all were created blank.
+    pub volumes_created_at: Option<Timestamp>,
     /// The times of other restores that have left a trace. At each of them, etcd went on with other data.
     pub restores: Vec<Timestamp>,
     /// Whose data the cluster should have. `None` before the first check, and usually without a stack.
@@ -45,6 +48,11 @@ pub enum Next<'a> {
 }
 
 impl Backups {
+    /// No backups yet, but what the volumes of a cluster say about its past.
+    pub fn of_volumes(etcd: &Cluster) -> Self {
+        Self { volumes_restored_at: etcd.restored_at(), volumes_created_at: etcd.created_blank_at(), ..Self::default() }
+    }
+
     /// Adds backups, and puts them in the right order.
     pub fn add(&mut self, backups: Vec<Backup>) {
         self.all.extend(backups);

@@ -318,6 +318,8 @@ fn the_data_is_lost_if_kops_or_most_members_show_that() {
     assert_eq!(loss(Backups { accepted: None, ..of("e e", 9) }), "");
     assert_eq!(loss(Backups { volumes_restored_at: Some(NOW - 1.hour()), ..of("-e -e", 9) }), "");
     assert_eq!(loss(Backups { volumes_restored_at: Some(NOW - 1.hour()), ..of("e -e", 9) }), "0-0");
+    assert_eq!(loss(of("- B -A -A", 9)), "");
+    assert_eq!(loss(Backups { volumes_created_at: Some(NOW - 1.hour()), ..of("- B -A -A", 9) }), "1-0");
     let mut shrunk = of("- e a a", 9);
     shrunk.accepted.as_mut().unwrap().data.as_mut().unwrap().members = vec!["1".to_owned()];
     assert_eq!(loss(shrunk), "1-0");

@@ -27,6 +27,11 @@ pub(super) fn evidence(key: &MemberKey, volume: &Volume, etcd: &Cluster, backups
     }
 }
 
+/// Whether such a volume has no snapshot that could show a database.
+pub(super) fn lacks_snapshot(key: &MemberKey, volume: &Volume, etcd: &Cluster, backups: &Backups) -> bool {
+    !key.is_main() && snapshots_of(key, volume, etcd).all(|one| one.is_pending || backups.is_damaged(&one))
+}
+
 /// Whether a blank volume has taken the place of another one. A new cluster, etcd cluster or member had none.
 fn is_replacement(key: &MemberKey, volume: &Volume, etcd: &Cluster) -> bool {
     let has_older_volume = |is_meant: &dyn Fn(&MemberKey) -> bool| {
