@@ -414,13 +414,14 @@ def test_what_is_wrong_with_the_whole_state_store_is_one_finding(aws):
     for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=f"{cluster.name}/backups/")["Contents"]:
         s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
     check_clusters(aws)
-    assert found()[0] == []
+    severities, text = found()
+    assert severities == ["warning"] and "s3://elsewhere/etcd/main" in text
 
     s3.put_object(
         **cluster.file_in(store, "pki/private/kubernetes-ca/keyset.yaml"), Body=b"secret", StorageClass="GLACIER"
     )
     severities, text = found()
-    assert severities == ["critical"] and "keyset.yaml" in text
+    assert severities == ["critical", "warning"] and "keyset.yaml" in text
 
     for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=cluster.name)["Contents"]:
         s3.delete_object(Bucket="my-kops-state", Key=file["Key"])

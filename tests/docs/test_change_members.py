@@ -84,7 +84,8 @@ def test_step_6_finds_a_missing_file_in_a_backup_store_that_the_functions_may_no
     cluster.write_spec(STORE, backup_store=f"s3://{folder}")
     copy("main", "spec")
     copy("events", "spec")
-    assert run_bash(aws, AUDIT).startswith("No findings")
+    audit = run_bash(aws, AUDIT)
+    assert audit.startswith("WARNING") and "which the functions may not read" in audit
     [finding] = check_of_step_6(aws)
     assert f"etcd-cluster-created of {forgotten} of {NAME} is missing" in finding
 

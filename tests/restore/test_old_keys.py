@@ -74,7 +74,8 @@ def test_a_failure_of_s3_holds_the_clean_up_until_it_ends(aws, failing):
     fault.count = 0
     aws.advance(minutes=15)
     aws.invoke("restore", SCHEDULED_EVENT)
-    assert snapshots_of(aws, root) == []
+    # The first one may have the keys for the rollback.
+    assert len(snapshots_of(aws, root)) == 1
 
 
 def test_the_keys_stay_if_the_last_node_could_not_boot(aws):
@@ -119,7 +120,12 @@ def test_keys_stay_with_their_data(aws, why):
             aws.boto("s3").put_object(**cluster.file_in(STORE, KEY), Body=b"new secret")
 
     _, [root] = rebuilt_and_restored(aws, meanwhile)
-    last = snapshots_of(aws, root)[-1]
+    first, last = snapshots_of(aws, root)
+    aws.invoke("restore", SCHEDULED_EVENT)
+    assert snapshots_of(aws, root) == [first, last]
+    oldest = next(id for id in aws.ec2.snapshots if "k8s.io/etcd/main" in aws.ec2.tags[id])
+    backup = snapshots_of(aws, aws.ec2.snapshots[oldest].volume_id)[-1]
+    aws.boto("ec2").lock_snapshot(SnapshotId=backup, LockMode="governance", LockDuration=90)
     prune(aws)
     assert snapshots_of(aws, root) == [last]
 
