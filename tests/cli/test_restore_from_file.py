@@ -31,7 +31,6 @@ def create(aws, bucket="my-kops-state"):
     cluster = aws.cluster(NAME, control_plane_nodes=1, etcd_clusters=("main",))
     aws.settings["STATE_STORE"] = store = cluster.write_control_files(bucket)
     cluster.write_spec(store, more={"encryptionConfig": True})
-    aws.boto("s3").put_object(**cluster.file_in(store, "secrets/encryptionconfig"), Body=b"key")
     aws.advance(minutes=12)
     return cluster
 

@@ -319,7 +319,7 @@ def test_one_lost_member(aws, tmp_path):
     options = ["--initial-cluster", ",".join(f"{name}={url}" for name, url in peers.items())]
 
     with Page(aws, "docs/runbooks/one-lost-member.md") as page, ExitStack() as running:
-        _, backup, _, terminate, health, remove = blocks(page.path)
+        _, backup, _, terminate, health, remove, last_backup = blocks(page.path)
         assert "main/c" in page.run("audit", code=3)
         run_bash(aws, backup)
         cluster.update_by_kops()
@@ -340,6 +340,7 @@ def test_one_lost_member(aws, tmp_path):
         assert len(blank.entries()) == 2
         wait_until_the_first_knows_all([a, b, blank])
         assert until_it_works(a, health).count("is healthy") == 3
+        assert "main/c" in run_bash(aws, last_backup)
 
 
 @pytest.mark.parametrize(

@@ -240,9 +240,14 @@ class Cluster:
             "metadata": {"name": self.name},
             "spec": spec,
         }
-        self._aws.boto("s3", region).put_object(
-            **self.file_in(store, "cluster-completed.spec"), Body=yaml.safe_dump(cluster)
-        )
+        s3, secret = self._aws.boto("s3", region), self.file_in(store, "secrets/encryptionconfig")
+        # kops refuses such a spec until it has the secret.
+        if (
+            spec.get("encryptionConfig")
+            and not s3.list_objects_v2(Bucket=secret["Bucket"], Prefix=secret["Key"])["KeyCount"]
+        ):
+            s3.put_object(**secret, Body=b"secret")
+        s3.put_object(**self.file_in(store, "cluster-completed.spec"), Body=yaml.safe_dump(cluster))
 
     def file_in(self, store: str, path: str) -> dict[str, str]:
         """`Bucket` and `Key` of a file in the cluster's folder in the state store."""

@@ -243,6 +243,7 @@ def test_the_keys_of_a_cluster_that_was_deleted_and_created_again_stay(aws, then
 def test_it_is_held_while_the_encryption_config_is_unknown(aws, file):
     stack, cluster, root = after_rolling_update(aws)
     cluster.write_spec(STORE, more={"encryptionConfig": True})
+    aws.boto("s3").delete_object(**cluster.file_in(STORE, "secrets/encryptionconfig"))
     down(aws, "s3", "ListObjectsV2", "AccessDenied", 403).parameters = {"Prefix": cluster.file_in(STORE, file)["Key"]}
     stack.run(minutes=15, only=("restore",))
     assert len(snapshots_of(aws, root)) == 2
