@@ -56,10 +56,10 @@ def test_a_new_cluster_that_could_not_write_is_created_again(aws, stack):
     for file in s3.list_objects_v2(Bucket="my-kops-state")["Contents"]:
         if file["Key"].endswith(("-created", ".meta", ".gz")):
             s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
-    assert stack.run(hours=2) == [f"CRITICAL: state store unsafe for {NAME}"]
+    assert stack.run(hours=2) == [f"WARNING: etcd has never run for {NAME}"]
     cluster.delete_by_kops(STORE)
     stack.create(cluster)
-    assert stack.run(hours=2) == [f"RESOLVED: state store unsafe for {NAME}"]
+    assert stack.run(hours=2) == [] and stack.text.startswith("OK")
 
 
 @pytest.mark.parametrize("way_out", ["tag", "delete"])
