@@ -152,7 +152,7 @@ def test_the_data_from_before_an_accepted_empty_etcd_is_restored(aws):
     Stack(aws)
     assert audit(aws).startswith("OK")
     assert snapshot in re.findall(r"snap-\w+", run(aws, "list", "--all"))
-    run(aws, "restore", "--backup", snapshot, "--yes")
+    assert aws.command("restore", NAME, "--backup", snapshot, typed=f"{NAME}\n").returncode == 0
     assert uid_on(aws.ec2.volumes[cluster.volumes["main/a"]].image) == uid_on(aws.ec2.snapshots[snapshot].image)
     assert audit(aws).startswith("OK")
 

@@ -82,8 +82,9 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path, kind
         store = cluster.write_control_files("my-kops-state")
         spec = cluster.file_in(store, "backups/etcd/main/control/etcd-cluster-spec")
         aws.boto("s3").put_object(**spec, Body=json.dumps({"memberCount": 3, "etcdVersion": version}))
-        run = aws.command("restore", cluster.name, "--file", file, "--state", store, "--yes", "-o", "json")
-        answer = json.loads(run.stdout)
+        restore = ("restore", cluster.name, "--state", store, "-o", "json")
+        planned = json.loads(aws.command(*restore, "--file", file, "--dry-run").stdout)
+        answer = json.loads(aws.command(*restore, "--id", planned["restore_id"], "--local", "--yes").stdout)
         assert "No object shows the time of the data" in answer["text"]
     else:
         cluster = aws.cluster(volume=FULL_SIZE)
