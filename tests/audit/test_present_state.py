@@ -86,7 +86,7 @@ def test_a_backup_store_that_the_functions_may_not_read_is_not_ok(aws, cluster):
     cluster.back_up()
     cluster.write_spec(STORE, backup_store="s3://elsewhere/etcd")
     answer = by_stack(aws)
-    assert outline(answer) == (True, [])
+    assert outline(answer) == (True, ["warning state_store_unsafe"])
     assert "s3://elsewhere/etcd" in answer["unchecked"][0] and not answer["text"].startswith("OK")
 
 
@@ -136,8 +136,9 @@ def test_etcd_that_is_emptied_after_the_daily_check(aws, cluster):
     aws.advance(minutes=15)
     put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
     cluster.write_control_files("my-kops-state")  # as etcd-manager does when it has created an etcd cluster
+    aws.invoke("restore", SCHEDULED_EVENT)
     answer = aws.invoke("audit", {})
-    assert outline(answer) == (False, ["critical not_restorable"]) and "an empty one" in answer["text"]
+    assert outline(answer) == (False, ["critical not_restorable"]) and "may have lost its data" in answer["text"]
     assert refusal(plan, aws, cluster).type == "BackupDoubtful"
 
 
