@@ -101,7 +101,7 @@ def of_member(aws, cluster, member):
                 del aws.ec2.tags[id][role]
             aws.boto("ec2").terminate_instances(InstanceIds=[node])
             aws.advance(minutes=3)
-            # The emulated member keeps its id when it joins again, so only a snapshot shows that it has data.
+            # This is the last step of the runbook.
             cluster.back_up()
 
         yield Fault(

@@ -8,7 +8,7 @@ use etcd_backup_backups::Catalog;
 use etcd_backup_core::cluster::SnapshotState::Completed;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Cluster, Snapshot};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use etcd_backup_core::dlm::{SCHEDULE_NAME, is_our_schedule};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, LockMode};
@@ -89,9 +89,8 @@ pub async fn lock(
     // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
     let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
     let by_dlm = catalog.snapshots.iter().filter(|one| one.may_be_of_main() && one.is_usable());
-    let is_ours =
-        |one: &&Snapshot| one.schedule().is_some_and(|it| [SCHEDULE_NAME, HOURLY_SCHEDULE_NAME].contains(&it));
-    let last_by_dlm = by_dlm.clone().filter(is_ours).map(|one| one.started).max();
+    let last_by_dlm =
+        by_dlm.clone().filter(|one| one.schedule().is_some_and(is_our_schedule)).map(|one| one.started).max();
     // Our policy owes no run to volumes that are left to another one.
     let newest = by_dlm.filter(|one| one.tags.contains_key(DLM_POLICY)).max_by_key(|one| one.started);
     let volumes = Vec::from_iter(Cluster::find(cluster, &catalog.volumes, []).volumes_of_main());

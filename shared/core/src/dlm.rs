@@ -93,6 +93,11 @@ pub fn keep_or_adopt(shell: &Shell, id: &str) -> Advice {
     .command(shell.converge())
 }
 
+/// Whether the stack's policy has a schedule with this name.
+pub fn is_our_schedule(name: &str) -> bool {
+    matches!(name, SCHEDULE_NAME | HOURLY_SCHEDULE_NAME)
+}
+
 /// A tag that stops a DLM policy: a schedule copies it from volumes, and also adds a tag with its key.
 ///
 /// DLM accepts such a policy. Its next run takes no snapshots, and ends in the state `ERROR` with "Duplicate tag key".

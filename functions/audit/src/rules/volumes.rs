@@ -2,10 +2,10 @@
 
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{
-    DLM_MANAGED, DLM_POLICY, ETCD, INSTANCE_GROUP, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags,
+    DLM_MANAGED, ETCD, INSTANCE_GROUP, ROLE_CONTROL_PLANE, ROLE_MASTER, TAGS_MAX, Tags,
 };
 use etcd_backup_core::cluster::{Volume, WrongTags, create_tags, delete_tags, keep_volume};
-use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::dlm::{DuplicateTag, is_our_schedule};
 use etcd_backup_core::format::count;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
@@ -140,7 +140,8 @@ fn is_targeted(context: &Context, volume: &Volume) -> bool {
     let by_other_policy = || {
         let (name, key) = volume.tags.owner()?;
         let mut own = context.clusters.get(&name)?.snapshots_of(&key).iter().filter(|one| one.volume_id == volume.id);
-        own.find(|one| one.tags.contains_key(DLM_POLICY)).filter(|last| !context.settings.targets(&last.tags))
+        let last = own.find(|one| one.schedule().is_some())?;
+        (!is_our_schedule(last.schedule()?) && !context.settings.targets(&last.tags)).then_some(last)
     };
     context.settings.targets(&volume.tags)
         || context.account.other_policy_of(volume).is_some()
