@@ -252,7 +252,9 @@ def test_each_fault_pages_once_and_resolved_is_true(aws, tmp_path, seed):
             fault.pages_max += WRITES in troubles
             if fault.pages and fault.unseen_audits == 2:
                 fault.pages_max += 1
-            if is_unseen and not fault.pages:
+            # Only the function restore reads backups, and it doesn't run during an outage.
+            is_unread = fault.kind == "not_restorable" and bool(outages)
+            if (is_unseen or is_unread) and not fault.pages:
                 fault.visible_at = max(fault.visible_at, aws.now)
             if any(map(fault.is_told_by, messages)):
                 assert any(metric(aws, "NewFindingsCritical")[-1 - (TWICE in troubles) :])
