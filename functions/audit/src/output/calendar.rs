@@ -14,7 +14,7 @@ use etcd_backup_core::format::{count, utc};
 use etcd_backup_core::ids::MemberKey;
 use itertools::Itertools;
 use jiff::Timestamp;
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 use crate::facts::cluster::AuditedCluster;
 use crate::model::finding::Finding;
@@ -63,7 +63,7 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
     html! {
         // The second class disables the console's own table styles.
         div.etcdb.cwdb-no-default-styles.dark[is_dark] {
-            style { (PreEscaped(include_str!("calendar.css"))) }
+            style { (Html::from_already_escaped(include_str!("calendar.css").to_owned())) }
             p { (badge(findings.first(), is_sure)) " Audited at " (utc(context.now)) "." }
             div.wide {
                 table {
@@ -113,7 +113,7 @@ fn worst_first<'a>(context: &'a Context, symptoms: &'a [Finding]) -> Vec<(&'a Au
     clusters
 }
 
-fn head(context: &Context, runs: &[Timestamp]) -> Markup {
+fn head(context: &Context, runs: &[Timestamp]) -> Html {
     let (above, below) = match context.daily.interval_hours {
         24 => ("%b", "%-d"),
         _ => ("%-d", "%Hh"),
@@ -130,7 +130,7 @@ fn head(context: &Context, runs: &[Timestamp]) -> Markup {
 }
 
 /// Shows whether kops has made backups between two runs.
-fn kops_cell(backups: &[Backup], period: Range<Timestamp>) -> Markup {
+fn kops_cell(backups: &[Backup], period: Range<Timestamp>) -> Html {
     let made = backups.iter().filter(|one| period.contains(&one.at)).count();
     let (class, sign, _) = if made > 0 { SNAPSHOT } else { NONE };
     html! { td class={ "cell " (class) } title={ (count(made, "backup")) " by kops" } { (sign) } }
@@ -142,7 +142,7 @@ fn cluster_rows(
     verdict: Verdict,
     findings: &[&Finding],
     runs: &[Timestamp],
-) -> Markup {
+) -> Html {
     let summary = ClusterSummary::new(context, cluster, verdict);
     let mut of_kops = cluster.backups.clone();
     of_kops.retain(|backup| backup.source == Source::StateStore);
@@ -185,7 +185,7 @@ fn hourly<'a>(context: &'a Context) -> Option<&'a SnapshotSchedule> {
 }
 
 /// The cell for a member and the last hourly runs: `23/24`.
-fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Markup {
+fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Html {
     let (class, ..) = match runs.taken.len() {
         _ if lacks_too_many(runs.missing.len(), schedule.retain_count) => MISSING,
         0 => NONE,
@@ -196,7 +196,7 @@ fn hourly_cell(schedule: &SnapshotSchedule, runs: &Runs) -> Markup {
 }
 
 /// The cell for a member and a run of the main schedule.
-fn cell(context: &Context, cluster: &AuditedCluster, snapshots: &[&Snapshot], run: Timestamp, runs: &Runs) -> Markup {
+fn cell(context: &Context, cluster: &AuditedCluster, snapshots: &[&Snapshot], run: Timestamp, runs: &Runs) -> Html {
     let period = run..run + context.daily.interval();
     // The start time may have changed since.
     let is_missing = runs.missing.range(period.clone()).next().is_some();
@@ -232,7 +232,7 @@ fn note(key: &MemberKey, findings: &[&Finding]) -> String {
 }
 
 /// Without a finding, it only says "ok" if `is_sure`.
-fn badge(worst: Option<&Finding>, is_sure: bool) -> Markup {
+fn badge(worst: Option<&Finding>, is_sure: bool) -> Html {
     let severity = worst.map_or(if is_sure { "ok" } else { "unknown" }, |finding| finding.severity.into());
     html! { span class={ "badge " (severity) } { (severity) } }
 }
