@@ -9,7 +9,6 @@ import pytest
 
 from harness.aws import SCHEDULED_EVENT
 from harness.capacity import counted_units
-from harness.cases import cases
 from harness.emulated_aws.ec2 import tag_list
 from harness.images import put_on, replaced_image, sound_image
 from harness.lambda_runtime import FunctionError
@@ -326,38 +325,30 @@ def test_a_record_without_jobs_repeats_nothing(aws):
     assert 1 <= sum(call.parameters["Key"].endswith(".gz") for call in calls_of(aws, "GetObject")) <= 3
 
 
-def test_a_minute_without_work_reads_two_small_items(aws):
-    running(aws, "other.mycompany.tld")
+def test_every_minute_of_a_morning(aws):
+    """A minute without work makes one scan, writes nothing, and reads no backup."""
+    stack, _ = running(aws, "other.mycompany.tld", DRILL_INTERVAL_DAYS="1")
+    at_time(aws, "06:30")
+    stack.run(minutes=15)
     aws.calls.clear()
-    units = []
-    for _ in range(30):
-        aws.advance(minutes=1)
-        with counted_units(aws) as counted:
+    idle = 0
+    for _ in range(90):
+        aws.advance(seconds=60 - aws.now.second)
+        before = len(aws.calls)
+        with counted_units(aws) as units:
             aws.invoke("restore", SCHEDULED_EVENT)
-        units.append((counted.read, counted.written))
-    assert len(calls_of(aws, "Scan")) == 2 and units.count((2, 0)) >= 25
+        operations = sorted(call.operation for call in aws.calls[before:])
+        idle += operations == ["DescribeAutoScalingGroups", "DescribeVolumes", "Scan"] and units.read <= 6
+        if aws.now.minute % 15 == 14:
+            assert stack.run(minutes=15, only=("audit",)) == []
+    assert idle >= 75 and stack.text.startswith("OK")
+    assert [f"{call.at:%H}" for call in calls_of(aws, "LockSnapshot")] == ["07", "07"]
+    assert latest(aws, "drill")["stage"] == "done" and latest(aws, "drill")["started_at"] > f"{aws.now:%F}T07"
 
 
-@pytest.mark.parametrize(("is_noted", "minutes"), cases([(True, 1)], [(False, 15)]))
-def test_a_stopped_restore_is_resumed_between_two_scans(aws, is_noted, minutes):
+def test_a_stopped_restore_is_resumed_within_a_minute(aws):
     _, cluster = running(aws)
-    failure = down(aws, "dynamodb", "UpdateItem")
-    failure.count = 0 if is_noted else failure.count
     begin(aws, cluster).kill()
-    failure.count = 0
-    for _ in range(minutes):
-        aws.advance(minutes=1)
-        aws.invoke("restore", SCHEDULED_EVENT)
+    aws.advance(minutes=1)
+    aws.invoke("restore", SCHEDULED_EVENT)
     assert status_of(aws, cluster)["stage"] == "done"
-
-
-def test_work_is_done_although_the_agenda_takes_no_writes(aws):
-    stack, cluster = running(aws)
-
-    def refuse(call):
-        if call.operation == "PutItem" and call.parameters["Item"]["cluster"]["S"] == "/agenda":
-            aws.fail("dynamodb", "PutItem", code="ValidationException", status=400)
-
-    aws.before_each_call.append(refuse)
-    put_on(aws, cluster, EMPTIED)
-    assert critical(stack.until(90, critical)) == [f"CRITICAL: data may be lost for {NAME}"]

@@ -56,7 +56,7 @@ class Table:
             case "GetItem":
                 return answer_of(call, {"Item": self.items[key]} if key in self.items else {})
             case "Scan":
-                return answer_of(call, self._page_after(key))
+                return answer_of(call, self._page_after(key, [*request.get("ExpressionAttributeNames", {}).values()]))
             case "PutItem":
                 if self.items.get(key, {}).get("version", values[":expected"]) != values[":expected"]:
                     return answer_of_error(call, AwsError("ConditionalCheckFailedException", "It has changed."))
@@ -70,10 +70,11 @@ class Table:
                 self.items.pop(key, None)
         return answer_of(call, {})
 
-    def _page_after(self, start: str) -> Item:
+    def _page_after(self, start: str, attributes: list[str]) -> Item:
+        """The size of a page counts all attributes, even if only some are asked for."""
         keys, page, size = sorted(self.items), [], 0
         for key in keys[bisect_right(keys, start) :]:
-            page.append(self.items[key])
+            page.append({name: it for name, it in self.items[key].items() if name in attributes or not attributes})
             size += sum(len(value["S"]) for value in self.items[key].values())
             if size >= 1 << 20:
                 return {"Items": page, "LastEvaluatedKey": {"cluster": {"S": key}}}

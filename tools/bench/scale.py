@@ -91,7 +91,7 @@ def table(aws: Aws) -> None:
     reads, writes = units.read * DAYS_OF_MONTH, units.written * DAYS_OF_MONTH
     print(f"table: {reads:.0f} read units and {writes:.0f} write units a month")
     print(f"  the writes cost ${writes * DOLLARS_PER_WRITE:.3f}")
-    report_target("cents for the reads", 100 * reads * DOLLARS_PER_READ, 5)
+    report_target("cents for the reads", 100 * reads * DOLLARS_PER_READ, 15)
 
 
 def morning(aws: Aws) -> None:
@@ -134,7 +134,7 @@ def _morning(aws: Aws, round_trip_seconds: float = 0.25) -> None:
     print(f"morning: {CLUSTERS_MAX} clusters, {round_trip_seconds} s for each call, up to {most} invocations at a time")
     print(f"  the daily checks have locked their snapshots from {locked_at[0]:%H:%M} to {locked_at[-1]:%H:%M}")
     report_target("minutes that a cluster has waited for the schedule", gap / timedelta(minutes=1), 30)
-    report_target("minutes that an hourly read was late", delay / timedelta(minutes=1), 30)
+    report_target("minutes that an hourly read was late", delay / timedelta(minutes=1), 15)
 
 
 def _next_read(run: dict[str, Any]) -> str | None:

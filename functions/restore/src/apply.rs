@@ -74,7 +74,6 @@ pub async fn start(
             }
         }
     };
-    context.watch(plan.cluster()).await;
     context.with_retry(begin).await?;
     follow(context, &key, &plan.id, backup).await
 }
@@ -151,13 +150,16 @@ fn outdated(plan: &Plan, why: Outdated) -> Problem {
     Problem::PlanOutdated(plan.event.clone().into(), plan.id.clone(), why)
 }
 
-/// Begins a drill. If another one has begun meanwhile, this returns that one instead.
-pub async fn begin_drill(context: Context<'_>, plan: Plan, backup: Option<OpenBackup>) -> Result<Drill, Problem> {
-    context.watch(plan.cluster()).await;
+/// Begins a drill, unless another one has begun meanwhile. Returns the drills, and the data if the latest one can use it.
+pub async fn begin_drill(
+    context: Context<'_>,
+    plan: Plan,
+    backup: Option<OpenBackup>,
+) -> Result<(Record<Restore>, Option<OpenBackup>), Problem> {
     loop {
         let mut drills = context.records.drills(plan.cluster()).await?;
-        if let Some(id) = drills.unfinished().map(Restore::id).cloned() {
-            return Ok(Drill { key: drills.key, backup: backup.filter(|_| id == plan.id), id });
+        if let Some(is_own) = drills.unfinished().map(|drill| *drill.id() == plan.id) {
+            return Ok((drills, backup.filter(|_| is_own)));
         }
         let mut drill = Restore::new(plan.clone(), Timestamp::now());
         drill.is_drill = true;
@@ -165,19 +167,6 @@ pub async fn begin_drill(context: Context<'_>, plan: Plan, backup: Option<OpenBa
         drills.entries = Vec::from_iter(drills.entries.into_iter().rfind(Restore::is_conclusive));
         drills.add(drill);
         context.records.save(&mut drills).await?;
-    }
-}
-
-/// A drill that has begun.
-pub struct Drill {
-    key: String,
-    id: RestoreId,
-    backup: Option<OpenBackup>,
-}
-
-impl Drill {
-    pub async fn follow(self, context: Context<'_>) -> Result<Record<Restore>, Problem> {
-        follow(context, &self.key, &self.id, self.backup).await
     }
 }
 

@@ -27,8 +27,6 @@ use crate::report::Report;
 const RESERVE: SignedDuration = SignedDuration::from_secs(10);
 /// A plan can be applied for this time after it was finished.
 pub const PLAN_VALID_FOR: SignedDuration = SignedDuration::from_hours(1);
-/// A cluster is watched for this time after the end of the invocation that has asked for it.
-pub const WATCHED_FOR: SignedDuration = SignedDuration::from_mins(5);
 /// Temporary failures of AWS are repeated for at least 5 minutes.
 const RETRY: ConstantBuilder = ConstantBuilder::new().with_delay(Duration::from_secs(10)).with_max_times(30);
 
@@ -89,14 +87,6 @@ impl<'a> Context<'a> {
                 (state, Inventory { volumes: catalog.volumes, ..Inventory::default() })
             }
             Err(error) => (state_without_catalog(error), Inventory::default()),
-        }
-    }
-
-    /// Lets the schedule read a cluster's records each minute. It goes on by itself while a restore is unfinished.
-    pub async fn watch(self, cluster: &ClusterName) {
-        let until = self.deadline.checked_add(WATCHED_FOR).unwrap_or(self.deadline);
-        if let Err(error) = self.records.watch(cluster, until).await {
-            tracing::warn!(%cluster, %error, "the schedule only looks at the cluster with its next scan");
         }
     }
 

@@ -294,13 +294,14 @@ async fn cancel(context: Context<'_>, event: &Event) -> Result<Status, Problem> 
 async fn drill(context: Context<'_>, event: &Event) -> Result<Status, Problem> {
     let drills = context.records.drills(&event.cluster).await?;
     let drills = apply::end_if_idle(context, drills).await?;
-    let drills = match drills.unfinished() {
-        Some(unfinished) => apply::follow(context, &drills.key, unfinished.id(), None).await?,
-        None => {
-            let (plan, backup) = plan::make(context, event).await?;
-            apply::begin_drill(context, plan, backup).await?.follow(context).await?
-        }
+    let (drills, backup) = if drills.unfinished().is_some() {
+        (drills, None)
+    } else {
+        let (plan, backup) = plan::make(context, event).await?;
+        apply::begin_drill(context, plan, backup).await?
     };
+    let id = drills.latest().ok_or(Problem::NeverRestored)?.id();
+    let drills = apply::follow(context, &drills.key, id, backup).await?;
     let id = drills.latest().ok_or(Problem::NeverRestored)?.id();
     status_in(context, event, &drills, id).await
 }

@@ -1,190 +1,189 @@
-//! What the function does every minute: it resumes restores that nobody works on, or else visits the clusters.
+//! What the function does every minute: it resumes restores that nobody works on, or else runs the clusters' jobs.
 //!
 //! One invocation never does both, because a check that crashes the process must not stop a restore.
 //!
-//! The [`agenda`] says which clusters to look at, [`due`] decides what each needs, and a [`visit`] runs its [`jobs`].
-//! Invocations overlap if there is much to do, and the record of the daily run gives each visit to one of them.
+//! Each invocation reads all records. [`next()`] says what a cluster needs, and this file carries that out. Invocations
+//! overlap if there is much to do, and the lease on a cluster's daily run gives each job to one of them.
 
-mod agenda;
 mod command;
-mod due;
-mod found;
+mod ec2;
 mod jobs;
-mod visit;
+mod next;
+mod review;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use etcd_backup_aws::log;
+use etcd_backup_backups::{OpenBackup, state_store};
 use etcd_backup_core::error::Error;
-use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Problem, Record, Restore};
-use etcd_backup_records::{AGENDA, Outbox, Remembered};
-use futures::future::join_all;
+use etcd_backup_core::ids::{ClusterName, MAIN};
+use etcd_backup_core::restore::{DailyRun, Job, Problem, Record, Restore};
+use etcd_backup_records::{Outbox, Remembered, daily_run_key};
 use futures::{FutureExt, StreamExt, stream};
-use jiff::Timestamp;
+use itertools::{Itertools, chain};
+use jiff::{SignedDuration, Timestamp};
 use tracing::Instrument;
 
-use self::agenda::{Agenda, Entry, TAKEN_MAX, Turn};
-use self::found::Found;
-pub use self::found::find_clusters;
-use self::jobs::{Checked, Visit};
-use crate::apply;
-use crate::context::{Context, WATCHED_FOR};
-use crate::locks::KnownLocks;
+pub use self::ec2::find_clusters;
+use self::jobs::JobRunner;
+use self::next::{Due, ScheduledCluster, Work, after_attempt, next};
+use crate::context::Context;
+use crate::{apply, others};
 
-/// With less time than this, an invocation leaves a visit to the next one.
-const RUN_SECONDS_MIN: u64 = 10 * 60;
+/// With less time than this, an invocation leaves a further cluster to the next one.
+const CLUSTER_SECONDS_MIN: u64 = 10 * 60;
+/// With less time than this, it leaves a cluster's further jobs to the next one.
+const JOB_SECONDS_MIN: u64 = 3 * 60;
+/// After this time, a later invocation may have done the work that the records ask for.
+const RECORDS_TRUSTED_FOR: SignedDuration = SignedDuration::from_mins(1);
 /// Lambda has 1,024 file descriptors. The invocation of the next minute takes the restores that wait here.
 const RESTORES_AT_ONCE: usize = 16;
 
-type Known = BTreeMap<ClusterName, Remembered>;
-
 /// Handles an invocation by the schedule.
 pub async fn run(context: Context<'_>) -> Result<(), Error> {
-    let (records, now) = (context.records, Timestamp::now());
-    // The scan finds all work without these two, so their failure stops nothing.
-    let (agenda, watched) = tokio::join!(records.read::<Agenda>(AGENDA), records.watched());
-    let agenda = agenda.unwrap_or_else(|_| Record { key: AGENDA.to_owned(), ..Record::default() });
-    let needs_scan = watched.is_err() || agenda.latest().is_none_or(|it| it.needs_scan(context.settings, now));
-    let mut watched = watched.unwrap_or_default();
-    let ended = BTreeMap::from_iter(watched.extract_if(.., |_, until| *until < now));
-    let known = if needs_scan { records.all().await? } else { load(context, watched.keys()).await };
-    log_failure(records.unwatch(ended.keys()).await.map_err(Problem::from));
-    for (cluster, _) in known.iter().filter(|(_, remembered)| due::needs_watching(remembered)) {
-        if watched.get(cluster).is_none_or(|until| *until < now + WATCHED_FOR) {
-            context.watch(cluster).await;
-        }
-    }
-    for (cluster, _) in known.iter().filter(|(_, remembered)| !remembered.unsent.is_empty()) {
+    let read_at = Timestamp::now();
+    let mut records = context.records.all_for_schedule().await?;
+    for (cluster, _) in records.iter().filter(|(_, records)| !records.unsent.is_empty()) {
         if let Err(error) = Outbox::of_restores(context.aws, context.settings, cluster).flush().await {
             tracing::warn!("{error}");
             break;
         }
     }
-    let restores = Vec::from_iter(known.values().map(|it| &it.restores).filter(|it| it.needs_work(Timestamp::now())));
-    if restores.is_empty() {
-        visit_all(context, agenda, known, &find_clusters(context).await?, needs_scan.then_some(now)).await;
-    } else {
-        stream::iter(restores).for_each_concurrent(RESTORES_AT_ONCE, |record| resume(context, record)).await;
+    let restores = records.values().map(|it| &it.restores).filter(|it| it.needs_work(Timestamp::now())).collect_vec();
+    if !restores.is_empty() {
+        stream::iter(restores).for_each_concurrent(RESTORES_AT_ONCE, |record| resume(context, record, None)).await;
+        return Ok(());
     }
+    let mut in_ec2 = find_clusters(context).await?;
+    let mut clusters = BTreeMap::new();
+    for name in chain!(records.keys(), in_ec2.keys()).unique().cloned().collect_vec() {
+        let (records, in_ec2) = (records.remove(&name).unwrap_or_default(), in_ec2.remove(&name));
+        clusters.insert(name.clone(), (ScheduledCluster::new(name, records, in_ec2), read_at));
+    }
+    run_jobs(context, clusters).await;
     Ok(())
 }
 
-/// Leaves out the clusters whose records can't be read. They stay due.
-async fn load(context: Context<'_>, clusters: impl Iterator<Item = &ClusterName>) -> Known {
-    let read = async |cluster: &ClusterName| {
-        let remembered = context.records.of_cluster(cluster).await;
-        Some((cluster.clone(), remembered.inspect_err(|error| tracing::warn!(%cluster, "{error}")).ok()?))
-    };
-    let mut known = Known::new();
-    for some in Vec::from_iter(clusters).chunks(RESTORES_AT_ONCE) {
-        known.extend(join_all(some.iter().copied().map(read)).await.into_iter().flatten());
-    }
-    known
-}
-
-/// Makes the visits that are due, and then the drills. They take turns, because each backup needs room on the disk.
+/// Works on one cluster after the other, because each backup needs room on the disk. All drills come last.
 ///
-/// An invocation that has done nothing yet always makes one visit.
-async fn visit_all(
-    context: Context<'_>,
-    mut agenda: Record<Agenda>,
-    mut known: Known,
-    existing: &BTreeMap<ClusterName, Found>,
-    scanned_at: Option<Timestamp>,
-) {
-    let entry = |(cluster, remembered): (&ClusterName, &Remembered)| {
-        (cluster.clone(), Entry::new(cluster, remembered, existing.get(cluster), context.settings, Timestamp::now()))
-    };
-    let mut entries = BTreeMap::from_iter(known.iter().map(entry));
-    let (locks, mut taken) = (&mut KnownLocks::default(), BTreeSet::new());
-    let checked = &mut None;
-    loop {
-        let is_first = taken.is_empty();
-        let turns = change(context, &mut agenda, |agenda| {
-            if let Some(at) = scanned_at.filter(|_| is_first) {
-                agenda.begin_anew(context.settings, at);
-            }
-            if is_first {
-                agenda.advance(&entries);
-                agenda.compare(existing, Timestamp::now());
-            } else {
-                agenda.note(&entries);
-            }
-            if is_first || has_time(context) || checked.is_some() {
-                agenda.take(&taken, Timestamp::now())
-            } else {
-                Vec::new()
-            }
-        });
-        let turns = turns.await;
-        if turns.is_empty() {
-            return;
+/// Each cluster comes with the time at which its records were read.
+async fn run_jobs(context: Context<'_>, mut clusters: BTreeMap<ClusterName, (ScheduledCluster, Timestamp)>) {
+    let (mut jobs, mut is_first) = (JobRunner::new(context), true);
+    for is_of_drills in [false, true] {
+        let mut queue = Vec::new();
+        for (cluster, read_at) in clusters.values_mut() {
+            let due = next(cluster, context.settings, Timestamp::now());
+            queue.extend(
+                due.filter(|due| due.work.is_of_drill() == is_of_drills).map(|due| (due.since, cluster, read_at)),
+            );
         }
-        // A scan has also shown which clusters have no records.
-        let is_known = |cluster| is_first && (scanned_at.is_some() || known.contains_key(cluster));
-        let unknown = Vec::from_iter(turns.iter().map(|(cluster, _)| cluster).filter(|cluster| !is_known(*cluster)));
-        let mut loaded = load(context, unknown.iter().copied()).await;
-        entries.clear();
-        for (number, (cluster, turn)) in (1..).zip(&turns) {
-            // The data of a check is only kept for its own drill, because the disk may have room for no other.
-            checked.take_if(|checked: &mut Checked| *turn != Turn::Drill || checked.plan.cluster() != cluster);
-            let may_begin = taken.is_empty() || has_time(context) || checked.is_some();
-            taken.insert((cluster.clone(), *turn));
-            let remembered = match loaded.remove(cluster) {
-                None if !unknown.contains(&cluster) => Some(known.remove(cluster).unwrap_or_default()),
-                loaded => loaded,
-            };
-            let Some(remembered) = remembered else { continue };
-            if !may_begin {
-                // It gets its place in the queue back.
-                entries.extend([entry((cluster, &remembered))]);
+        queue.sort_by_key(|(since, ..)| *since);
+        let count = queue.len();
+        for (number, (_, cluster, read_at)) in (1..).zip(queue) {
+            jobs.begin_cluster(&cluster.name, number == count);
+            if !(is_first || has_time(context, CLUSTER_SECONDS_MIN) || jobs.has_plan_for_drill()) {
                 continue;
             }
-            let is_last = number == turns.len() && number < TAKEN_MAX;
-            let mut visit =
-                Visit { context, cluster, found: existing.get(cluster), remembered, locks, is_last, checked };
-            let work = async { if *turn == Turn::Drill { visit.drill().await } else { visit.make().await } };
-            match Box::pin(work).instrument(log::about(Some(cluster), None)).await {
-                Ok(()) => entries.extend([entry((cluster, &visit.remembered))]),
-                Err(problem) => log_failure(Err(problem)),
-            }
+            is_first = false;
+            let span = log::about(Some(&cluster.name), None);
+            let work = async {
+                if Timestamp::now() > *read_at + RECORDS_TRUSTED_FOR {
+                    (*read_at, cluster.records) = (Timestamp::now(), context.records.of_cluster(&cluster.name).await?);
+                }
+                work_on(context, cluster, &mut jobs, is_of_drills).await
+            };
+            Box::pin(work).map(log_failure).instrument(span).await;
         }
-        known.clear();
     }
 }
 
-/// Changes the agenda, and begins again if somebody else has written it. If it can't be saved, the change only holds here.
-async fn change<T>(context: Context<'_>, record: &mut Record<Agenda>, change: impl Fn(&mut Agenda) -> T) -> T {
+/// Carries out what is due for a cluster: either its drill, or all other work.
+async fn work_on(
+    context: Context<'_>,
+    cluster: &mut ScheduledCluster,
+    jobs: &mut JobRunner<'_>,
+    is_of_drills: bool,
+) -> Result<(), Problem> {
+    if let Some(in_ec2) = cluster.in_ec2.as_ref().filter(|_| !is_of_drills) {
+        log_failure(others::announce(context, &cluster.name, &in_ec2.volumes).await);
+    }
+    let (mut is_first, mut has_lease) = (true, false);
     loop {
-        let mut agenda = record.latest().cloned().unwrap_or_default();
-        let result = change(&mut agenda);
-        if record.latest() == Some(&agenda) {
-            return result;
+        let may_begin = is_first || has_time(context, JOB_SECONDS_MIN);
+        let due = next(cluster, context.settings, Timestamp::now());
+        let due = due.filter(|due| may_begin && due.work.is_of_drill() == is_of_drills);
+        let (work, run) = due.map(|Due { work, run, .. }| (work, run)).unzip();
+        let needs_lease = matches!(work, Some(Work::Attempt(_)));
+        if (needs_lease || has_lease || work == Some(Work::DropWork))
+            && !save(context, cluster, run, needs_lease, has_lease).await?
+        {
+            // Another invocation was faster.
+            return Ok(());
         }
-        record.entries = vec![agenda];
-        let stored = match context.records.save(record).await {
-            Ok(true) => return result,
-            Ok(false) => context.records.read(AGENDA).await,
-            Err(error) => Err(error),
-        };
-        match stored {
-            Ok(stored) => *record = stored,
-            Err(error) => {
-                tracing::warn!("{error}");
-                return result;
+        (is_first, has_lease) = (false, needs_lease);
+        let Some(work) = work else { return Ok(()) };
+        cluster.done.push(work);
+        match work {
+            Work::Attempt(job) => attempt(job, cluster, jobs).await,
+            Work::FollowDrill => resume(context, &cluster.records.drills, jobs.take_backup()).await,
+            Work::LookForBackup => {
+                let store = state_store::read(context.aws, context.settings, &cluster.name).await;
+                let newest = store.backup_store(&MAIN.into()).and_then(|main| main.newest_backup(Timestamp::now()));
+                cluster.newest_backup_at = newest.map(|backup| backup.at);
+            }
+            Work::DropWork => {}
+            Work::DeleteRecords => {
+                context.records.delete(&cluster.name).await?;
+                tracing::info!("records of a deleted cluster expired");
+                cluster.records = Remembered::default();
             }
         }
     }
 }
 
-fn has_time(context: Context<'_>) -> bool {
-    context.time_left().as_secs() >= RUN_SECONDS_MIN
+/// Makes the attempt that the saved run has begun. Its end is only noted here, and saved with the next step.
+async fn attempt(job: Job, cluster: &mut ScheduledCluster, jobs: &mut JobRunner<'_>) {
+    let mut run = cluster.records.daily_run.latest().cloned().unwrap_or_default();
+    let ended = jobs.attempt(job, cluster, &mut run).await;
+    after_attempt(job, ended, &cluster.records, &mut run, Timestamp::now());
+    (cluster.records.daily_run.entries, cluster.records.daily_run.leased_until) = (vec![run], None);
 }
 
-async fn resume(context: Context<'_>, record: &Record<Restore>) {
+/// Saves a new daily run, or else the present one. Returns `false` if somebody else has written the record.
+///
+/// If the invocation dies, its lease runs out.
+async fn save(
+    context: Context<'_>,
+    cluster: &mut ScheduledCluster,
+    run: Option<DailyRun>,
+    takes_lease: bool,
+    has_outcome: bool,
+) -> Result<bool, Problem> {
+    let stored = &mut cluster.records.daily_run;
+    let record = Record {
+        key: daily_run_key(&cluster.name),
+        version: stored.version.clone(),
+        leased_until: takes_lease.then_some(context.deadline),
+        entries: Vec::from_iter(run.or(stored.latest().cloned())),
+    };
+    let save = || async {
+        let mut record = record.clone();
+        context.records.save(&mut record).await.map(|is_saved| is_saved.then_some(record))
+    };
+    // Only the outcome of an attempt is worth waiting for.
+    let saved = if has_outcome { context.with_retry(save).await? } else { save().await? };
+    Ok(saved.map(|saved| *stored = saved).is_some())
+}
+
+fn has_time(context: Context<'_>, seconds: u64) -> bool {
+    context.time_left().as_secs() >= seconds
+}
+
+async fn resume(context: Context<'_>, record: &Record<Restore>, backup: Option<OpenBackup>) {
     let span = log::about(Some(&record.cluster()), record.latest().map(Restore::id));
-    apply::work(context, record.clone(), None).map(log_failure).instrument(span).await;
+    apply::work(context, record.clone(), backup).map(log_failure).instrument(span).await;
 }
 
 fn log_failure(result: Result<(), Problem>) {

@@ -28,9 +28,27 @@ pub async fn get(aws: &Aws, table: &str, key: &str) -> Result<Option<Item>, AwsE
     Ok(answer.map_err(aws_error("dynamodb:GetItem"))?.item.map(texts))
 }
 
-/// Passes the latest state of each item to `visit`. Only one page is in memory at a time.
-pub async fn scan(aws: &Aws, table: &str, mut visit: impl FnMut(Item)) -> Result<(), AwsError> {
-    let mut items = aws.dynamodb().scan().table_name(table).consistent_read(true).into_paginator().items().send();
+/// What a scan reads.
+#[derive(Clone, Copy)]
+pub enum Scan {
+    /// The latest state of all attributes.
+    Latest,
+    /// Only these attributes, and without waiting for the latest writes.
+    Quick(&'static [&'static str]),
+}
+
+/// Passes each item to `visit`. Only one page is in memory at a time.
+pub async fn scan(aws: &Aws, table: &str, scan: Scan, mut visit: impl FnMut(Item)) -> Result<(), AwsError> {
+    let request = aws.dynamodb().scan().table_name(table);
+    let request = match scan {
+        Scan::Latest => request.consistent_read(true),
+        Scan::Quick(names) => {
+            let aliases = Vec::from_iter(names.iter().map(|name| format!("#{name}")));
+            let by_alias = aliases.iter().cloned().zip(names.iter().map(ToString::to_string));
+            request.projection_expression(aliases.join(",")).set_expression_attribute_names(Some(by_alias.collect()))
+        }
+    };
+    let mut items = request.into_paginator().items().send();
     while let Some(item) = items.try_next().await.map_err(aws_error("dynamodb:Scan"))? {
         visit(texts(item));
     }

@@ -15,19 +15,17 @@ mod file;
 mod outbox;
 #[cfg(test)]
 mod tests;
-mod watched;
 
 use std::collections::BTreeMap;
 
 use etcd_backup_aws::Aws;
-use etcd_backup_aws::dynamodb::{self, Item, KEY, VERSION};
+use etcd_backup_aws::dynamodb::{self, Item, KEY, Scan, VERSION};
 use etcd_backup_core::backup::{Accepted, Verification};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
 use etcd_backup_core::ledger::Ledger;
 use etcd_backup_core::restore::{Check, Command, DailyRun, Keysets, Plan, Record, Restore, Stage};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
-use etcd_backup_core::state_store::COMMAND_WAITS;
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -43,8 +41,8 @@ pub use self::outbox::{Outbox, Unsent};
 ///
 /// Raise it if an earlier version would misread them, and convert the earlier formats in [`readable`].
 const FORMAT: u64 = 1;
-/// The format of the audit's records. The audit converts format 1, in which one item had the alerts of all clusters.
-const ALERTS_FORMAT: u64 = 2;
+/// The format of the audit's records. The audit converts the earlier ones.
+const ALERTS_FORMAT: u64 = 3;
 /// The attribute with the record as JSON.
 const RECORD: &str = "record";
 // The ends of the keys. That of the restores is only the cluster's name, which has no slash.
@@ -59,8 +57,6 @@ const BACKUPS: &str = "/backups";
 const OUTBOX: &str = "/outbox";
 /// The key of converge's record, and the beginning of that of its outbox. template.yaml lets it use no other keys.
 pub const CONVERGE: &str = "/converge";
-/// When the schedule must look at each cluster.
-pub const AGENDA: &str = "/agenda";
 /// The audit's record of its last weekly report, and that of its last message that SNS hasn't taken.
 pub const REPORT: &str = "/report/alerts";
 pub const CHANNEL: &str = "/channel/alerts";
@@ -217,10 +213,15 @@ impl<'a> Records<'a> {
     }
 
     /// Whether the audit has an open alert about a command that waits in the state store of a cluster.
-    pub async fn has_alert_about_command(self, cluster: &ClusterName) -> Result<bool, RecordsError> {
-        let notes = self.alerts::<Value>(Some(cluster)).await?.entries.pop().unwrap_or_default();
-        let mut sent = notes["history"]["sent"].as_array().into_iter().flatten();
-        Ok(sent.any(|sent| sent["key"]["cause"]["files"] == COMMAND_WAITS))
+    ///
+    /// `None` until an audit has converted a record of an earlier format.
+    pub async fn has_alert_about_command(self, cluster: &ClusterName) -> Result<Option<bool>, RecordsError> {
+        #[derive(Deserialize)]
+        struct Part {
+            has_alert_about_command: Option<bool>,
+        }
+        let part = self.alerts::<Part>(Some(cluster)).await?.entries.pop();
+        Ok(part.map_or(Some(false), |part| part.has_alert_about_command))
     }
 
     /// Reads a record by its key. It is empty if it doesn't exist.
@@ -317,12 +318,12 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Everything that is remembered about all clusters, except their plans.
-    pub async fn all(self) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
-        self.all_and_others(|_, _| {}).await
+    /// What [`Self::of_cluster`] has of each cluster. It may lack the writes of the last second, which halves its price.
+    pub async fn all_for_schedule(self) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
+        self.all_and_others(Scan::Quick(&[KEY, VERSION, RECORD]), |_, _| {}).await
     }
 
-    /// Like [`Self::all`], and also the audit's record of each cluster.
+    /// Everything that is remembered about all clusters except their plans, and the audit's record of each.
     pub async fn all_with_alerts<T: DeserializeOwned>(
         self,
     ) -> Result<(BTreeMap<ClusterName, Remembered>, BTreeMap<ClusterName, Record<T>>), RecordsError> {
@@ -331,12 +332,13 @@ impl<'a> Records<'a> {
             let cluster = key.strip_suffix(ALERTS).filter(|_| !key.starts_with('/'));
             alerts.extend(cluster.map(|cluster| (cluster.into(), readable(key, item))));
         };
-        Ok((self.all_and_others(add).await?, alerts))
+        Ok((self.all_and_others(Scan::Latest, add).await?, alerts))
     }
 
     /// `other` gets the items of the audit and of the account. Each item is dropped as soon as it is read.
     async fn all_and_others(
         self,
+        scan: Scan,
         mut other: impl FnMut(&str, &Item),
     ) -> Result<BTreeMap<ClusterName, Remembered>, RecordsError> {
         let mut all: BTreeMap<ClusterName, Remembered> = BTreeMap::new();
@@ -350,8 +352,10 @@ impl<'a> Records<'a> {
         match self.place {
             None => {}
             Some(RecordsPlace::Table(table)) => {
-                dynamodb::scan(self.aws, table, |item| item.get(KEY).into_iter().for_each(|key| visit(key, &item)))
-                    .await?;
+                dynamodb::scan(self.aws, table, scan, |item| {
+                    item.get(KEY).into_iter().for_each(|key| visit(key, &item))
+                })
+                .await?;
             }
             Some(RecordsPlace::File(path)) => file::read(path)?.iter().for_each(|(key, item)| visit(key, item)),
         }
@@ -359,7 +363,7 @@ impl<'a> Records<'a> {
         Ok(all)
     }
 
-    /// What [`Self::all`] has of one cluster, without the verifications, which are most of it.
+    /// The records of a cluster, without its plans, and without the verifications, which are most of them.
     pub async fn of_cluster(self, cluster: &ClusterName) -> Result<Remembered, RecordsError> {
         let items = ["", CHECK, DAILY_RUN, DRILLS, ACCEPTED, KEYSETS, OUTBOX].map(async |topic| {
             let key = format!("{cluster}{topic}");
@@ -474,8 +478,12 @@ pub fn daily_run_key(cluster: &ClusterName) -> String {
     format!("{cluster}{DAILY_RUN}")
 }
 
+fn format_of(key: &str) -> u64 {
+    if key.ends_with(ALERTS) { ALERTS_FORMAT } else { FORMAT }
+}
+
 fn with_format(key: &str, mut stored: Value) -> String {
-    stored["format"] = if key.ends_with(ALERTS) { ALERTS_FORMAT } else { FORMAT }.into();
+    stored["format"] = format_of(key).into();
     stored.to_string()
 }
 
@@ -508,7 +516,7 @@ fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
         entries: Vec<&'a RawValue>,
     }
     let stored: Stored = item.get(RECORD).and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
-    let is_known = stored.format == FORMAT || key.ends_with(ALERTS) && stored.format == ALERTS_FORMAT;
+    let is_known = stored.format.as_u64().is_some_and(|format| (1..=format_of(key)).contains(&format));
     let entries = stored.entries.iter().filter(|_| is_known);
     let mut entries = Vec::from_iter(entries.filter_map(|entry| serde_json::from_str(entry.get()).ok()));
     entries.shrink_to_fit();

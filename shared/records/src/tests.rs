@@ -51,11 +51,11 @@ fn a_daily_run_without_jobs_keeps_its_work() {
     let mut stored = serde_json::from_str::<Value>(first).unwrap()["entries"][0].take();
     assert_eq!(stored.as_object_mut().unwrap().remove("has_no_backup"), Some(json!(false)));
     assert!(is_kept(&stored, &json!(read(first))));
-    assert_eq!(Job::ALL.map(|job| read(first).jobs.due_at(job)), [None; 5]);
+    assert_eq!(Job::ALL.map(|job| read(first).jobs.due_at(job)), [None; 6]);
 
     let run = read(include_str!("../tests/fixtures/daily-flags.json"));
     let due = Job::ALL.map(|job| run.jobs.due_at(job).map(|at| at.strftime("%R").to_string()).unwrap_or_default());
-    assert_eq!(due, ["07:00", "07:30", "07:00", "07:59", "07:00"]);
+    assert_eq!(due, ["07:00", "07:30", "07:00", "07:59", "", "07:00"]);
     let undone = [Job::Lock, Job::CleanUp].map(|job| run.jobs[job].why_undone());
     assert_eq!((undone, run.deleted_snapshots[0].1), ([Some("denied"), Some("held")], 3));
 }

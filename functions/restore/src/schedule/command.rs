@@ -25,8 +25,10 @@ pub async fn follow(
         Some(last) => last,
     };
     // People also use the command on purpose, so it only matters if they were warned of it.
-    if !context.records.has_alert_about_command(cluster).await? {
-        return Ok(None);
+    match context.records.has_alert_about_command(cluster).await? {
+        None => return Ok(Some(last.clone())),
+        Some(false) => return Ok(None),
+        Some(true) => {}
     }
     let gone_at = last.gone_at.unwrap_or(now);
     let mut catalog = Catalog::new(context.aws, context.settings, cluster).await?;

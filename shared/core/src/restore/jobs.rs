@@ -1,4 +1,4 @@
-//! The schedule's five jobs for a cluster: what is recorded of each, and when it is due.
+//! The schedule's jobs for a cluster: what is recorded of each, and when it is due.
 
 use std::ops::{Index, IndexMut};
 
@@ -15,13 +15,15 @@ pub enum Job {
     CleanUp,
     /// The hourly read.
     Read,
+    /// It follows the state store, and asks for a check if the last one may no longer be true.
+    Review,
     /// It ends when its drill has begun. From then on, the record of the drill says what is left to do.
     Drill,
 }
 
 impl Job {
     /// In the order in which they run.
-    pub const ALL: [Self; 5] = [Self::Check, Self::Lock, Self::CleanUp, Self::Read, Self::Drill];
+    pub const ALL: [Self; 6] = [Self::Check, Self::Lock, Self::CleanUp, Self::Read, Self::Review, Self::Drill];
 
     /// The shortest and the longest pause after a failure. The longest leaves time to begin within an hour, or a day.
     fn pauses(self) -> (SignedDuration, SignedDuration) {
@@ -38,6 +40,8 @@ pub struct Jobs {
     lock: Attempts,
     clean_up: Attempts,
     read: Attempts,
+    #[serde(default)]
+    review: Attempts,
     drill: Attempts,
 }
 
@@ -147,6 +151,7 @@ impl Index<Job> for Jobs {
             Job::Lock => &self.lock,
             Job::CleanUp => &self.clean_up,
             Job::Read => &self.read,
+            Job::Review => &self.review,
             Job::Drill => &self.drill,
         }
     }
@@ -159,6 +164,7 @@ impl IndexMut<Job> for Jobs {
             Job::Lock => &mut self.lock,
             Job::CleanUp => &mut self.clean_up,
             Job::Read => &mut self.read,
+            Job::Review => &mut self.review,
             Job::Drill => &mut self.drill,
         }
     }

@@ -1,4 +1,4 @@
-//! The clusters that the schedule works on.
+//! What EC2 shows of the clusters that the schedule works on.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,20 @@ use jiff::Timestamp;
 
 use crate::context::Context;
 
-/// What EC2 shows of a cluster.
 #[derive(Default)]
-pub struct Found {
+pub struct ClusterInEc2 {
     /// Those of `main`.
     pub volumes: Vec<Volume>,
     /// When the newest blank volume of another etcd cluster was created.
     pub other_created_at: Option<Timestamp>,
     pub is_off: bool,
     /// See [`is_parked`].
-    is_stopped: bool,
+    pub is_stopped: bool,
     /// Its place among all clusters.
     pub position: usize,
 }
 
-impl Found {
+impl ClusterInEc2 {
     pub fn is_running(&self) -> bool {
         !self.is_stopped && self.volumes.iter().any(|volume| volume.attachment.is_some())
     }
@@ -51,22 +50,16 @@ impl Found {
             run.stopped_at = Some(now);
         }
     }
-
-    /// A short text that changes with all that can make work due.
-    pub fn summary(&self) -> String {
-        let newest = self.volumes.iter().map(|volume| volume.created.as_second()).max().unwrap_or_default();
-        let attached = self.volumes.iter().filter(|volume| volume.attachment.is_some()).count();
-        format!("{newest} {attached}/{} {}{}", self.volumes.len(), u8::from(self.is_off), u8::from(self.is_stopped))
-    }
 }
 
 /// The clusters that exist. A lost one only has autoscaling groups.
-pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, Found>, AwsError> {
+pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName, ClusterInEc2>, AwsError> {
     let etcd_tag = ec2::has_tag_key([format!("{ETCD}*").as_str()]);
     let (volumes, with_groups) =
         tokio::try_join!(ec2::volumes(context.aws, etcd_tag), control_plane::clusters(context.aws))?;
-    let with_groups =
-        with_groups.into_iter().map(|(name, nodes)| (name, Found { is_stopped: nodes == 0, ..Found::default() }));
+    let with_groups = with_groups
+        .into_iter()
+        .map(|(name, nodes)| (name, ClusterInEc2 { is_stopped: nodes == 0, ..ClusterInEc2::default() }));
     let mut clusters = BTreeMap::from_iter(with_groups);
     let etcd = cluster::clusters(&volumes, []);
     for (name, etcd) in &etcd {
@@ -92,8 +85,12 @@ pub async fn find_clusters(context: Context<'_>) -> Result<BTreeMap<ClusterName,
 /// When nodes have attached the volumes of a restore that the stack doesn't know.
 ///
 /// The volumes are some minutes older, and kops goes on backing up the old etcd meanwhile.
-pub fn unknown_restore_started_at(cluster: &ClusterName, remembered: &Remembered, found: &Found) -> Option<Timestamp> {
-    let created_at = remembered.unknown_restore_at(&Cluster::find(cluster, &found.volumes, []))?;
-    let attached_at = found.volumes.iter().filter_map(|volume| Some(volume.attachment.as_ref()?.since)).min();
+pub fn unknown_restore_started_at(
+    cluster: &ClusterName,
+    records: &Remembered,
+    in_ec2: &ClusterInEc2,
+) -> Option<Timestamp> {
+    let created_at = records.unknown_restore_at(&Cluster::find(cluster, &in_ec2.volumes, []))?;
+    let attached_at = in_ec2.volumes.iter().filter_map(|volume| Some(volume.attachment.as_ref()?.since)).min();
     Some(attached_at.unwrap_or(created_at))
 }
