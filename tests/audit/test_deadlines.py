@@ -219,7 +219,7 @@ def test_an_update_from_format_1_repeats_no_alert_and_resolves_once(aws, inciden
 
     assert stack.run(hours=1) == []
     stored = aws.boto("dynamodb").get_item(TableName="restores", Key={"cluster": {"S": "/alerts"}}, ConsistentRead=True)
-    assert json.loads(stored["Item"]["record"]["S"])["format"] == 2
+    assert json.loads(stored["Item"]["record"]["S"])["format"] == 3
     aws.dlm_misses_runs = False
     if incident == "lost-member":
         node = cluster.attached()["main/b"]

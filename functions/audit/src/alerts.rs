@@ -22,8 +22,8 @@ use crate::memory::history::{AUDITED_EVERY, Incident};
 use crate::memory::journal::day_of;
 use crate::model::Subject;
 use crate::model::cause::Cause;
-use crate::model::cause::FindingKey;
 use crate::model::finding::Finding;
+use crate::model::key::FindingKey;
 use crate::model::kind::Severity;
 use crate::output::journal::{self, Incidents};
 use crate::output::response::Audit;
@@ -167,7 +167,7 @@ impl Sender<'_> {
         !is_from_aws(&self.invocation.event)
             || match finding.severity {
                 // The schedule repeats a check that has crashed before the next audit.
-                Severity::Warning if finding.cause == Some(Cause::Crash) => is_confirmed(),
+                Severity::Warning if finding.cause == Cause::CheckCrashed => is_confirmed(),
                 // Nobody can change the past, so a warning about it is only sent when it is news.
                 Severity::Warning => finding.events.is_empty() || !memory.has_ledger(&finding.cluster),
                 Severity::Critical => is_confirmed(),

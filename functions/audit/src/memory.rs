@@ -45,6 +45,9 @@ pub struct Notes {
     pub own_topic_since: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past_incidents: Vec<Past>,
+    /// What the function restore needs to know of the history. Earlier formats lack it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_alert_about_command: Option<bool>,
     /// Whether format 1 had an open `snapshot_missing`. It had no deadlines.
     #[serde(skip)]
     pub awaits_snapshots: bool,

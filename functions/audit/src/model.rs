@@ -3,6 +3,7 @@
 pub mod cause;
 pub mod effect;
 pub mod finding;
+pub mod key;
 pub mod kind;
 pub mod source;
 

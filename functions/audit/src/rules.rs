@@ -1,14 +1,16 @@
 //! Applies the audit's rules. A *check* is something else: the recorded plan that `verdict` reports.
 //!
-//! Each rule is a pure function in `rules/` that returns an `Option` or a `Vec` of findings. The function `rules` at the
-//! top of its file declares the sources that it needs.
+//! Each rule is a pure function in `rules/` that returns an `Option` or a `Vec` of findings. The function `findings` at
+//! the top of its file applies it. A finding only counts if the audit has read the sources that its cause needs.
 //!
 //! Each excuse for silence must end after a time, or defer to a finding that exists. Otherwise it hides some loss.
 //!
 //! The tests' healthy clusters must pass all rules. If a new rule looks at something that they lack, add it to
 //! `healthy` in `tests.rs`, and to `_configuration` in `tests/harness/fleet.py`.
 
+mod apply;
 mod channel;
+mod clearing;
 mod deadlines;
 pub mod doubts;
 mod duplicates;
@@ -22,7 +24,6 @@ mod policy;
 mod replica;
 mod restores;
 mod retention;
-pub mod rule;
 mod snapshot_tags;
 mod sources;
 mod stack;
@@ -37,14 +38,34 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::ids::ClusterName;
-use itertools::chain;
 
-use self::rule::Rule;
 use self::verdict::Verdict;
 use crate::model::effect::Effect;
 use crate::model::finding::{self, Finding};
 use crate::model::kind::Severity;
 use crate::track::Context;
+
+/// Findings of the same kind and place are shown in this order.
+const RULES: &[fn(&Context) -> Vec<Finding>] = &[
+    sources::findings,
+    stack::findings,
+    channel::findings,
+    policy::findings,
+    old_data::findings,
+    losses::findings,
+    duplicates::findings,
+    volumes::findings,
+    restores::findings,
+    deadlines::findings,
+    retention::findings,
+    snapshot_tags::findings,
+    locks::findings,
+    state_store::findings,
+    replica::findings,
+    etcd::findings,
+    verdict::findings,
+    surplus::findings,
+];
 
 pub struct Results {
     pub verdicts: BTreeMap<ClusterName, Verdict>,
@@ -66,14 +87,17 @@ impl Results {
 }
 
 pub fn run(context: &Context) -> Results {
-    let mut symptoms = Vec::new();
-    for rule in all() {
-        symptoms.extend(rule.find(context, &symptoms));
-    }
+    // Without the list of volumes, for example, each cluster would look lost.
+    let has_sources =
+        |one: &Finding| context.sources.has_all(&one.cluster, one.cause.needs(one.cluster.is_some()).to_fire);
+    let mut symptoms = Vec::from_iter(RULES.iter().flat_map(|findings| findings(context)).filter(has_sources));
+    symptoms.extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(has_sources));
     symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
     let blocked =
         BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));
-    symptoms.retain(|one| !(one.yields_to_obstacle && one.cluster.as_ref().is_some_and(|name| blocked.contains(name))));
+    symptoms.retain(|one| {
+        !(one.cause.yields_to_obstacle(one.severity) && one.cluster.as_ref().is_some_and(|name| blocked.contains(name)))
+    });
     let verdict =
         |(name, cluster): (&ClusterName, _)| (name.clone(), Verdict::of(context, cluster, blocked.contains(name)));
     let verdicts = context.clusters.iter().map(verdict).collect();
@@ -83,7 +107,7 @@ pub fn run(context: &Context) -> Results {
     symptoms.sort_by_cached_key(|finding| {
         let is_other = finding.etcd_cluster.as_ref().is_some_and(|name| !name.is_main());
         let place = (finding.cluster.clone(), is_other, finding.etcd_cluster.clone(), finding.member.clone());
-        (Reverse(finding.severity), finding.kind, place)
+        (Reverse(finding.severity), finding.kind(), place)
     });
     Results { findings: joined(&symptoms, &verdicts), verdicts, symptoms }
 }
@@ -93,31 +117,7 @@ pub fn joined(symptoms: &[Finding], verdicts: &BTreeMap<ClusterName, Verdict>) -
     let mut findings = finding::join(symptoms);
     findings.sort_by_key(|finding| {
         let is_refused = finding.all_clusters().any(|name| verdicts.get(name) == Some(&Verdict::No));
-        (Reverse(finding.severity), finding.effect == Some(Effect::Deleted), !is_refused, finding.kind)
+        (Reverse(finding.severity), finding.effect == Some(Effect::Deleted), !is_refused, finding.kind())
     });
     findings
-}
-
-/// Findings of the same kind and place are shown in this order.
-pub fn all() -> Vec<Rule> {
-    Vec::from_iter(chain!(
-        sources::rules(),
-        stack::rules(),
-        channel::rules(),
-        policy::rules(),
-        old_data::rules(),
-        losses::rules(),
-        duplicates::rules(),
-        volumes::rules(),
-        restores::rules(),
-        deadlines::rules(),
-        retention::rules(),
-        snapshot_tags::rules(),
-        locks::rules(),
-        state_store::rules(),
-        replica::rules(),
-        etcd::rules(),
-        verdict::rules(),
-        surplus::rules(),
-    ))
 }

@@ -245,7 +245,7 @@ fn found_at(now: &str, change: impl FnOnce(&mut Account)) -> String {
     change(&mut account);
     let audit = audit(&account, now);
     let places = audit.findings.iter().map(|finding| {
-        let kind: &str = finding.kind.into();
+        let kind: &str = finding.kind().into();
         let etcd_cluster = finding.etcd_cluster.iter().map(|name| format!(" {name}"));
         let member = finding.member.iter().map(|name| format!("/{name}"));
         [kind.to_owned()].into_iter().chain(etcd_cluster).chain(member).collect::<String>()
@@ -387,7 +387,7 @@ fn more_clusters_than_a_stack_supports_are_a_warning() {
     for (clusters, expected) in [(500, false), (501, true)] {
         let others = (1..clusters).map(|number| (format!("k{number}").into(), 1));
         let findings = audit_after(|account| account.with_control_plane.extend(others)).findings;
-        let found = findings.iter().find(|finding| finding.kind == kind::Kind::TooManyClusters);
+        let found = findings.iter().find(|finding| finding.kind() == kind::Kind::TooManyClusters);
         assert_eq!(found.is_some(), expected);
         assert!(found.is_none_or(|finding| finding.next_step.to_string().contains("etcd-backup=off to cloudLabels")));
     }

@@ -113,7 +113,7 @@ impl<'a> AuditedCluster<'a> {
         let data = Data::new(&backups.since_deletion(), records.and_then(|records| records.check.as_ref()), now);
         // While Auto Scaling doesn't answer, a cluster has its groups unless it may be one that was deleted.
         let notes = account.memory.of(&Some(name.clone()));
-        let was_deleted = notes.history.sent.iter().any(|sent| sent.key.cause == Some(Cause::ClusterDeleted));
+        let was_deleted = notes.history.sent.iter().any(|sent| sent.key.cause == Cause::ClusterDeleted);
         let may_have_groups =
             !account.has(Groups) && !was_deleted && (account.has(Records) || state_store.files() == Files::Present);
         let health = Health::of(&Observation {
@@ -398,7 +398,7 @@ impl<'a> AuditedCluster<'a> {
     pub fn awaits_start(&self, etcd_cluster: &EtcdClusterName) -> bool {
         let own = self.volumes_of(etcd_cluster.as_str());
         let misses_file = |Sent { key, .. }: &Sent| {
-            key.is_at(etcd_cluster) && matches!(&key.cause, Some(Cause::Files(cause)) if cause == CREATED_MISSING)
+            key.is_at(etcd_cluster) && matches!(&key.cause, Cause::BackupStoreFiles(cause) if cause == CREATED_MISSING)
         };
         self.has_never_run
             || self.state_store.has_never_run(etcd_cluster)

@@ -1,6 +1,6 @@
 //! Converts the record of version 0.3.0, in which one item had the alerts of all clusters.
 //!
-//! Its causes were texts. Each becomes [`Cause::Any`], so that a finding that was sent isn't sent again.
+//! Its causes were texts. Each becomes [`Cause::Like`], so that a finding that was sent isn't sent again.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use serde::Deserialize;
 use crate::memory::Notes;
 use crate::memory::history::{End, Incident, Sent};
 use crate::model::Subject;
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::Cause;
+use crate::model::key::FindingKey;
 use crate::model::kind::{Kind, Severity};
 
 #[derive(Deserialize)]
@@ -66,8 +67,8 @@ impl Key {
         let Self { kind, severity, is_data_loss, .. } = *self;
         // The gaps of a cluster are now one finding, with a key for each.
         let is_gap = kind == Kind::RetentionWrong;
-        let cause = (is_gap || self.cause.is_some()).then_some(Cause::Any);
-        FindingKey { kind, severity, place: self.place.clone().filter(|_| !is_gap), cause, is_data_loss }
+        let key = FindingKey::of_kind(kind, severity, self.place.clone().filter(|_| !is_gap), is_data_loss);
+        if is_gap || self.cause.is_some() { key } else { FindingKey { cause: key.cause.known().clone(), ..key } }
     }
 }
 
@@ -86,7 +87,7 @@ impl Alerts {
             // Hourly snapshots that had stopped were `retention_wrong`.
             if key.kind == Kind::RetentionWrong && key.cause.as_deref() == Some(HOURLY_SCHEDULE_NAME) {
                 sent.push(Sent::new(
-                    FindingKey::new(Kind::SnapshotMissing, Severity::Warning, Cause::Any),
+                    FindingKey::of_kind(Kind::SnapshotMissing, Severity::Warning, None, false),
                     last_seen_at,
                 ));
             }
@@ -94,8 +95,8 @@ impl Alerts {
         for OldIncident { cluster, since, findings, end } in self.incidents {
             let notes = all.entry(cluster).or_insert_with(|| initial.clone());
             let key = |(kind, title): (Kind, String)| {
-                let cause = if title == "etcd is full" { Cause::EtcdFull } else { Cause::Any };
-                (kind, FindingKey::new(kind, Severity::Critical, cause))
+                let key = FindingKey::of_kind(kind, Severity::Critical, None, false);
+                (kind, if title == "etcd is full" { FindingKey { cause: Cause::EtcdFull, ..key } } else { key })
             };
             let findings = BTreeMap::from_iter(findings.into_iter().map(key));
             // A change of the policy has ended this finding, although its incident went on.

@@ -10,7 +10,7 @@ use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::key::FindingKey;
 use crate::model::kind::{Kind, Severity};
 
 /// The schedule in template.yaml.
@@ -85,7 +85,7 @@ pub enum End {
     Unverified,
 }
 
-/// What the rule of a finding that was sent says now. Of several rules, the least counts.
+/// What an audit says about a finding that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
     /// It is firing, or another finding has taken its place while the fault is known to last.
@@ -125,8 +125,8 @@ impl Incident {
     }
 
     pub fn add(&mut self, key: &FindingKey) {
-        if key.is_data_loss || self.findings.get(&key.kind).is_none_or(|earlier| !earlier.is_data_loss) {
-            self.findings.insert(key.kind, key.clone());
+        if key.is_data_loss() || self.findings.get(&key.cause.kind()).is_none_or(|earlier| !earlier.is_data_loss()) {
+            self.findings.insert(key.cause.kind(), key.clone());
         }
     }
 }
@@ -187,7 +187,7 @@ impl History {
                 // An alert may come twice, but a second outage must not hide behind a time of blindness.
                 (Status::Firing, Severity::Critical) => !may_have_ended,
                 (Status::Firing | Status::Unknown, _) => true,
-                (Status::Clear, _) if sent.key.cause == Some(Cause::Any) => false,
+                (Status::Clear, _) if sent.key.is_unknown() => false,
                 (Status::Clear, Severity::Critical) => was_clear_since.is_none(),
                 (Status::Clear, Severity::Warning) => {
                     now + AUDITED_EVERY < was_clear_since.unwrap_or(now) + WARNING_REMEMBERED
@@ -196,7 +196,7 @@ impl History {
         });
 
         // A finding is news when two audits in a row have it.
-        last.retain(|key| key.cause != Some(Cause::Any) || !self.sent.iter().any(|sent| stands_for(key, &sent.key)));
+        last.retain(|key| !key.is_unknown() || !self.sent.iter().any(|sent| stands_for(key, &sent.key)));
         let unsent_before = self.unsent(&last);
         let mut new = self.unsent(found);
         new.retain(|key| unsent_before.iter().any(|before| confirms(key, before)));
@@ -222,7 +222,7 @@ impl History {
         keys - &self.sent.iter().map(|sent| sent.key.clone()).collect()
     }
 
-    /// Replaces each finding that was sent with [`Cause::Any`] by those that it stands for.
+    /// Replaces each finding that was sent with an unknown cause by those that it stands for.
     fn learn_causes(&mut self, found: &BTreeSet<FindingKey>) {
         let is_known = |sent: &mut Sent| found.iter().any(|key| stands_for(&sent.key, key));
         for old in Vec::from_iter(self.sent.extract_if(.., is_known)) {
@@ -232,10 +232,10 @@ impl History {
     }
 }
 
-/// Whether a key with [`Cause::Any`] matches another one. Without a place, it matches any place.
+/// Whether a key with an unknown cause matches another one. Without a place, it matches any place.
 fn stands_for(old: &FindingKey, key: &FindingKey) -> bool {
-    old.cause == Some(Cause::Any)
-        && (old.kind, old.severity, old.is_data_loss) == (key.kind, key.severity, key.is_data_loss)
+    old.is_unknown()
+        && (old.cause.kind(), old.severity, old.is_data_loss()) == (key.cause.kind(), key.severity, key.is_data_loss())
         && (old.place.is_none() || old.place == key.place)
 }
 
@@ -249,11 +249,12 @@ fn confirms(key: &FindingKey, before: &FindingKey) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::cause::Cause;
 
     /// A capital letter is a critical finding, and a small one a warning.
     fn key(letter: char) -> FindingKey {
         let severity = if letter.is_uppercase() { Severity::Critical } else { Severity::Warning };
-        FindingKey::new(Kind::NotRestorable, severity, Cause::Policy(letter.to_string()))
+        FindingKey::new(Cause::Keyset(letter.to_string()), severity)
     }
 
     /// An audit as a word: its findings, `.` if there are none, `?` if the rules can't tell, `-` if only the end of the

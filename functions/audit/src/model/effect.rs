@@ -23,7 +23,7 @@ pub enum Effect {
 }
 
 impl fmt::Display for Effect {
-    /// A few words for a subject. RESOLVED repeats the last of them: see [`super::cause::FindingKey::title`].
+    /// A few words for a subject. RESOLVED repeats the last of them: see [`super::cause::Cause::title`].
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let part = |name: &EtcdClusterName| if name.is_main() { String::new() } else { format!(" of {name}") };
         match self {

@@ -8,67 +8,46 @@ use etcd_backup_core::format::{count, short_list};
 use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MemberKey, VolumeId};
 use itertools::Itertools;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::{Cause, Joined};
 use crate::model::effect::Effect;
+use crate::model::key::FindingKey;
 use crate::model::kind::{Kind, Severity};
 
 /// How many further places a finding names, and for how many it has the commands.
 const PLACES_MAX: usize = 10;
 
 /// Something that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
+    pub cause: Cause,
     pub severity: Severity,
-    pub kind: Kind,
     /// `None` if the finding is about the account, or about several clusters.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
     /// All clusters that it is about, if there are several.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clusters: Vec<ClusterName>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd_cluster: Option<EtcdClusterName>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<SmolStr>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<VolumeId>,
     /// What is wrong. It must be clear without the other fields.
     pub message: Advice,
-    #[serde(skip)]
     pub next_step: Advice,
-    /// See [`Self::with_cause`].
-    #[serde(skip)]
-    pub cause: Option<Cause>,
-    #[serde(skip)]
-    pub is_cause_shared: bool,
     /// Whether a restore would fail because of this, whatever the latest check has found.
-    #[serde(skip)]
     pub is_obstacle: bool,
-    /// Whether it is left out beside an obstacle, because it probably repeats that.
-    #[serde(skip)]
-    pub yields_to_obstacle: bool,
-    /// Whether etcd's data is gone, or may be.
-    #[serde(skip)]
-    pub is_data_loss: bool,
-    #[serde(skip)]
     pub effect: Option<Effect>,
     /// The time of what shows it, such as a check or a backup. `None` if the audit sees it now.
-    #[serde(skip)]
     pub evidence_at: Option<Timestamp>,
     /// If it reports events that each are news once, such as deletions, these stand in for its own key.
-    #[serde(skip)]
     pub events: Vec<FindingKey>,
 }
 
 impl Finding {
     /// See [`Severity::Critical`].
-    pub fn critical(kind: Kind, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
+    pub fn critical(cause: Cause, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
         Self {
+            cause,
             severity: Severity::Critical,
-            kind,
             cluster: None,
             clusters: Vec::new(),
             etcd_cluster: None,
@@ -76,11 +55,7 @@ impl Finding {
             volume_id: None,
             message: message.into(),
             next_step: next_step.into(),
-            cause: None,
-            is_cause_shared: false,
             is_obstacle: false,
-            yields_to_obstacle: false,
-            is_data_loss: false,
             effect: None,
             evidence_at: None,
             events: Vec::new(),
@@ -88,28 +63,16 @@ impl Finding {
     }
 
     /// See [`Severity::Warning`].
-    pub fn warning(kind: Kind, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
-        Self { severity: Severity::Warning, ..Self::critical(kind, message, next_step) }
+    pub fn warning(cause: Cause, message: impl Into<Advice>, next_step: impl Into<Advice>) -> Self {
+        Self { severity: Severity::Warning, ..Self::critical(cause, message, next_step) }
     }
 
-    /// A cluster's findings with the same kind and cause are shown as one.
-    pub fn with_cause(mut self, cause: Cause) -> Self {
-        self.cause = Some(cause);
-        self
+    pub fn kind(&self) -> Kind {
+        self.cause.kind()
     }
 
-    /// Like [`Self::with_cause`], but the findings of all clusters are shown as one.
-    pub fn with_shared_cause(self, cause: Cause) -> Self {
-        Self { is_cause_shared: true, ..self.with_cause(cause) }
-    }
-
-    pub fn obstacle_if(mut self, is_obstacle: bool) -> Self {
-        self.is_obstacle = is_obstacle;
-        self
-    }
-
-    pub fn data_loss_if(self, is_data_loss: bool) -> Self {
-        Self { is_data_loss, ..self }
+    pub fn obstacle_if(self, is_obstacle: bool) -> Self {
+        Self { is_obstacle, ..self }
     }
 
     pub fn causing(self, effect: Effect) -> Self {
@@ -118,14 +81,14 @@ impl Finding {
 
     /// A few words for the subject of an alert.
     pub fn title(&self) -> String {
-        self.effect.as_ref().map_or_else(|| self.key().title(), Effect::to_string)
+        self.effect.as_ref().map_or_else(|| self.cause.title(self.severity), Effect::to_string)
     }
 
     /// The order of findings of one severity in a subject. Most deletions are on purpose, so they come last.
     pub fn rank(&self) -> u8 {
-        match (&self.effect, self.kind) {
+        match (&self.effect, self.kind()) {
             (Some(Effect::Deleted), _) => 3,
-            _ if self.is_data_loss => 0,
+            _ if self.cause.is_data_loss() => 0,
             (Some(Effect::Down(_) | Effect::TagsLost(_)), _)
             | (_, Kind::EtcdWarning | Kind::BackupsStopped | Kind::RestoreUnfinished) => 1,
             _ => 2,
@@ -137,8 +100,7 @@ impl Finding {
     }
 
     pub fn key(&self) -> FindingKey {
-        let Self { kind, severity, is_data_loss, .. } = *self;
-        FindingKey { kind, severity, place: self.place(), cause: self.cause.clone(), is_data_loss }
+        FindingKey { cause: self.cause.clone(), severity: self.severity, place: self.place() }
     }
 
     /// The keys by which it is news.
@@ -185,17 +147,18 @@ impl Finding {
     }
 }
 
-/// Makes one finding of all that have the same kind and cause. It has the worst of their effects. The order stays.
+/// Makes one finding of all that have the same cause. It has the worst of their effects. The order stays.
 pub fn join(findings: &[Finding]) -> Vec<Finding> {
-    let group = |one: &Finding| (one.kind, one.cause.clone(), one.cluster.clone().filter(|_| !one.is_cause_shared));
+    let group =
+        |one: &Finding| (one.cause.common(), one.cluster.clone().filter(|_| one.cause.joined() != Joined::InAccount));
     let mut same_cause: BTreeMap<_, Vec<_>> = BTreeMap::new();
     findings
         .iter()
         .sorted_by_key(|one| one.rank())
         .for_each(|finding| same_cause.entry(group(finding)).or_default().push(finding));
-    let joined = findings.iter().filter_map(|finding| match finding.cause {
-        Some(_) => Some(with_places(&same_cause.remove(&group(finding))?)),
-        None => Some(finding.clone()),
+    let joined = findings.iter().filter_map(|finding| match finding.cause.joined() {
+        Joined::InCluster | Joined::InAccount => Some(with_places(&same_cause.remove(&group(finding))?)),
+        Joined::Never => Some(finding.clone()),
     });
     joined.collect()
 }

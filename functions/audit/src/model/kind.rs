@@ -14,9 +14,6 @@ pub enum Severity {
 }
 
 /// What can be wrong. The alert has the findings of each severity in this order.
-///
-/// While kops's state store is unsafe, the advice of a kind is only shown if `SAFE_ADVICE` in `rules/state_store.rs`
-/// has it. The warning with the cause `Protokube` keeps its advice, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::kind::Kind;
 
+/// Both of EC2's lists.
+pub const EC2: &[Source] = &[Source::Volumes, Source::Snapshots];
+
 /// Something that an audit reads, and may lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {

@@ -227,7 +227,7 @@ fn note(key: &MemberKey, findings: &[&Finding]) -> String {
     let of_member = findings.iter().filter(|finding| {
         finding.etcd_cluster.as_ref() == Some(&key.etcd_cluster) && finding.member.as_ref() == Some(&key.member)
     });
-    let kinds: Vec<&str> = of_member.map(|finding| finding.kind.into()).collect();
+    let kinds: Vec<&str> = of_member.map(|finding| finding.kind().into()).collect();
     kinds.join(", ").replace('_', " ")
 }
 

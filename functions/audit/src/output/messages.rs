@@ -16,8 +16,8 @@ use super::subject::{self, Item};
 use super::text::{CLUSTERS_MAX, FINDINGS_MAX, findings, limited, notes, paragraphs, worst, worst_first};
 use crate::memory::history::{End, Incident};
 use crate::model::Subject;
-use crate::model::cause::FindingKey;
 use crate::model::finding::Finding;
+use crate::model::key::FindingKey;
 use crate::model::kind::{Kind, Severity};
 use crate::rules::locks;
 use crate::track::Context;
@@ -51,7 +51,7 @@ pub fn alert(audit: &Audit, told: &[Finding], is_reminder: bool, invocation: &In
     let others = (told.len() < audit.findings.len())
         .then(|| format!("There are other findings. To see all:\n{}", invocation.shell.audit(None)).into());
     let clusters = chain!(worst(told), told).flat_map(Finding::all_clusters);
-    let matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind));
+    let matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
     message(matter, &subject, chain!(findings(told), others), audit, invocation)
 }
 
@@ -111,8 +111,8 @@ fn resolved_alert(
 ) -> Alert {
     let clusters = BTreeSet::from_iter(incidents.iter().flat_map(|(cluster, _)| cluster));
     let items = incidents.iter().map(|(cluster, incident)| {
-        let key = incident.findings.values().min_by_key(|key| !key.is_data_loss);
-        (key.is_none_or(|key| !key.is_data_loss), (key.map_or(LOST.to_owned(), FindingKey::title), cluster.as_ref()))
+        let key = incident.findings.values().min_by_key(|key| !key.is_data_loss());
+        (key.is_none_or(|key| !key.is_data_loss()), (key.map_or(LOST.to_owned(), FindingKey::title), cluster.as_ref()))
     });
     let items = items.sorted_by_key(|(is_milder, _)| *is_milder).map(|(_, item)| item);
     let subject = titled("RESOLVED:", items.collect(), invocation);
@@ -127,7 +127,7 @@ fn resolved_alert(
     let resolved = limited(lines.collect_vec().into_iter(), FINDINGS_MAX, "finding").join("\n");
     let is_theirs =
         |one: &&Finding| one.all_clusters().next().is_none() || one.all_clusters().any(|name| clusters.contains(name));
-    let warnings = list(audit.findings.iter().filter(is_theirs).map(|finding| <&str>::from(finding.kind)).unique());
+    let warnings = list(audit.findings.iter().filter(is_theirs).map(|finding| <&str>::from(finding.kind())).unique());
     let warnings = if warnings.is_empty() { warnings } else { format!("These warnings stand: {warnings}.") };
     let matter = matter(MessageType::Resolved, Urgency::Info, clusters.iter().copied(), kinds_of(incidents));
     message(matter, &subject, paragraphs([resolved, missed_runs(context, incidents), warnings]), audit, invocation)

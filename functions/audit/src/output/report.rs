@@ -184,9 +184,12 @@ mod tests {
     }
 
     #[test]
-    fn format_1_is_read_whole() {
-        let stored: Value =
-            serde_json::from_str(include_str!("../../../../shared/records/tests/fixtures/journal.json")).unwrap();
-        assert_eq!(serde_json::json!(Entry::deserialize(&stored["entry"]).unwrap()), stored["entry"]);
+    fn both_formats_are_read_whole() {
+        let entry = |stored| serde_json::from_str::<Value>(stored).unwrap()["entry"].take();
+        let first = entry(include_str!("../../../../shared/records/tests/fixtures/journal.json"));
+        let second = entry(include_str!("../../../../shared/records/tests/fixtures/journal-2.json"));
+        for stored in [&first, &second] {
+            assert_eq!(serde_json::json!(Entry::deserialize(stored).unwrap()), second);
+        }
     }
 }

@@ -5,12 +5,13 @@ use std::fmt;
 
 use etcd_backup_core::advice::Advice;
 use etcd_backup_core::cluster::tags::{Tags, cluster_of};
-use etcd_backup_core::ids::ClusterName;
+use etcd_backup_core::ids::{ClusterName, EtcdClusterName, VolumeId};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::model::finding::Finding;
-use crate::model::kind::Severity;
+use crate::model::kind::{Kind, Severity};
 use crate::model::source::Source::Dlm;
 use crate::output::summary::ClusterSummary;
 use crate::output::unchecked::{self, Note};
@@ -26,7 +27,10 @@ pub struct Audit {
     pub(crate) alerted: bool,
     pub(crate) clusters: Vec<ClusterSummary>,
     /// The worst first.
+    #[serde(skip)]
     pub(crate) findings: Vec<Finding>,
+    #[serde(rename = "findings")]
+    pub(super) shown_findings: Vec<ShownFinding>,
     /// What was not looked at.
     pub(crate) unchecked: Vec<Note>,
     pub(crate) orphaned_snapshots: OrphanedSnapshots,
@@ -37,6 +41,31 @@ pub struct Audit {
     /// Whether something that wasn't checked may hide a finding.
     #[serde(skip)]
     pub(crate) has_doubts: bool,
+}
+
+/// What the response has of a [`Finding`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ShownFinding {
+    severity: Severity,
+    kind: Kind,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<ClusterName>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    clusters: Vec<ClusterName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd_cluster: Option<EtcdClusterName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<SmolStr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volume_id: Option<VolumeId>,
+    message: Advice,
+}
+
+impl From<Finding> for ShownFinding {
+    fn from(finding: Finding) -> Self {
+        let Finding { cause, severity, cluster, clusters, etcd_cluster, member, volume_id, message, .. } = finding;
+        Self { severity, kind: cause.kind(), cluster, clusters, etcd_cluster, member, volume_id, message }
+    }
 }
 
 /// The severity of the worst finding, if there is any.
@@ -104,6 +133,7 @@ impl Audit {
             alerted: false,
             clusters: context.clusters.iter().map(summary).collect(),
             findings: results.findings.clone(),
+            shown_findings: results.findings.iter().cloned().map(ShownFinding::from).collect(),
             unchecked: doubts.into_iter().chain(unchecked::notes(context)).collect(),
             orphaned_snapshots: orphaned_snapshots(context, &results.findings),
             text: String::new(),

@@ -4,8 +4,8 @@ use etcd_backup_core::format::{count, utc};
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, MinMaxResult, chain};
 
+use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
 use crate::output::response::{Audit, Paragraph};
 use crate::output::summary::{COLUMNS, ClusterSummary};
 use crate::output::unchecked::Note;
@@ -36,7 +36,7 @@ pub fn headline(audit: &Audit) -> String {
     let all = audit.clusters.len();
     let refused = audit.clusters.iter().filter(|cluster| cluster.restorable == Some(false)).count();
     // The backups of an emptied cluster may be fine, and "can't be restored" would read as if they were gone.
-    let emptied = audit.findings.iter().filter(|one| one.kind == Kind::NotRestorable && one.is_data_loss).count();
+    let emptied = audit.findings.iter().filter(|one| matches!(one.cause, Cause::DataLoss { .. })).count();
     if emptied > 0 {
         let its = if emptied == 1 { "its" } else { "their" };
         let others =
@@ -124,7 +124,7 @@ fn table(audit: &Audit) -> String {
 /// A paragraph for each finding: where it is, what is wrong, the next step, and where to read more.
 pub fn findings(all: &[Finding]) -> impl Iterator<Item = Paragraph> {
     let paragraph = |finding: &Finding| {
-        let kind: &str = finding.kind.into();
+        let kind: &str = finding.kind().into();
         let severity = <&str>::from(finding.severity).to_uppercase();
         let heading = chain!([severity], named(finding.all_clusters()), [kind.to_owned()]).join("  ");
         let text = finding.message.clone().then(finding.next_step.clone()).topic(kind);

@@ -11,8 +11,8 @@ use itertools::{Itertools, chain};
 use serde::{Deserialize, Serialize};
 
 use crate::model::Subject;
+use crate::model::source::EC2;
 use crate::model::source::Source;
-use crate::rules::rule::EC2;
 use crate::rules::verdict::Verdict;
 use crate::rules::{Results, doubts};
 use crate::track::Context;

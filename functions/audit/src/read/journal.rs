@@ -19,8 +19,8 @@ const DAY_KEY: &str = "day";
 const RECORD: &str = "record";
 /// The sort key of the account. No cluster has a slash in its name.
 const ACCOUNT: &str = "/account";
-/// An entry in another format counts as no record.
-const FORMAT: u64 = 1;
+/// The format that is written. Format 1 has other keys of findings. An entry in a later format counts as no record.
+const FORMAT: u64 = 2;
 /// A day of 500 clusters needs about 2 MB while it is read.
 const DAYS_AT_ONCE: usize = 16;
 
@@ -83,5 +83,5 @@ impl<'a> Journal<'a> {
 fn entry_in(item: &Item) -> Option<(Subject, Entry)> {
     let Stored { format, entry } = serde_json::from_str(item.get(RECORD)?).ok()?;
     let key = item.get(KEY)?;
-    (format == FORMAT).then(|| ((key != ACCOUNT).then(|| key.into()), entry))
+    (format <= FORMAT).then(|| ((key != ACCOUNT).then(|| key.into()), entry))
 }

@@ -5,10 +5,8 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::format::utc;
 use jiff::SignedDuration;
 
-use super::rule::Rule;
+use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::Channel;
 use crate::track::Context;
 
 /// After a deployment, people have this time to confirm the subscription.
@@ -18,13 +16,13 @@ const RESENT_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 const HOW_TO_CONFIRM: &str = "Copy the link in the e-mail from AWS, don't click it, and paste it into \"Confirm \
     subscription\" in the SNS console.";
 
-pub fn rules() -> Vec<Rule> {
-    vec![Rule::of_account(Kind::SubscriberMissing, &[], subscriber_missing).cleared_with(&[Channel])]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(subscriber_missing(context))
 }
 
 fn subscriber_missing(context: &Context) -> Option<Finding> {
     let (account, topic) = (context.account, context.settings.alert_topic_arn.as_ref()?);
-    let critical = |message: String, step: Advice| Some(Finding::critical(Kind::SubscriberMissing, message, step));
+    let critical = |message: String, step: Advice| Some(Finding::critical(Cause::NoSubscriber, message, step));
     let (message, next_step) = match account.channel.subscribers {
         Some(Subscribers::NoTopic) => {
             let create = context.shell.aws("sns create-topic").option("--name", topic.rsplit(':').next()?);
@@ -58,5 +56,5 @@ fn subscriber_missing(context: &Context) -> Option<Finding> {
         }
     };
     let is_new = account.memory.of(&None).own_topic_since.is_none_or(|at| context.now < at + CONFIRMED_WITHIN);
-    Some(if is_new { Finding::warning } else { Finding::critical }(Kind::SubscriberMissing, message, next_step))
+    Some(if is_new { Finding::warning } else { Finding::critical }(Cause::NoSubscriber, message, next_step))
 }

@@ -7,36 +7,19 @@ use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::ledger::Run;
 
-use super::rule::{EC2, Open, Rule};
+use super::apply::to_clusters;
 use super::tag_corrections::tags_hide_snapshot;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::deadline::Deadline;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::{Kind, Severity};
-use crate::model::source::Source::Dlm;
+use crate::model::kind::Severity;
 use crate::track::Context;
 
 const FIND_THE_CAUSE: &str = "To find the cause, look in CloudTrail for failed calls of CreateSnapshot.";
 
-pub fn rules() -> Vec<Rule> {
-    vec![Rule::of_cluster(Kind::SnapshotMissing, EC2, snapshot_missing).lasting_if(is_still_late)]
-}
-
-/// Whether a member still waits for a snapshot, even if it has no volume or another finding says why.
-fn is_still_late(Open { context, cluster, key, .. }: &Open) -> bool {
-    context.tracked(cluster).deadlines.iter().any(|(member, deadline)| {
-        let is_meant = key.is_at(member) && (member.is_main() || !key.is_critical());
-        is_meant && (deadline.is_passed || deadline.has_stopped && !key.is_critical())
-    })
-}
-
-/// Whether a finding that [`with_effect`] has made critical may only be hidden, as by a policy that is gone.
-pub fn has_effect(Open { context, cluster, key, .. }: &Open) -> bool {
-    let mut deadlines = context.tracked(cluster).deadlines.iter();
-    key.is_critical()
-        && (context.is_dlm_stopped || !context.account.has(Dlm))
-        && deadlines.any(|(member, deadline)| member.is_main() && deadline.is_late(context.now))
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, snapshot_missing)
 }
 
 fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -57,15 +40,14 @@ fn snapshot_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding>
                 cluster.name,
                 latest(deadline)
             );
-            Finding::warning(Kind::SnapshotMissing, message, "This ends when EC2 has completed it.")
-                .with_shared_cause(Cause::Pending)
+            Finding::warning(Cause::SnapshotPending, message, "This ends when EC2 has completed it.")
         } else {
             let message = format!(
                 "Snapshots of {key} of {} have stopped: DLM has missed at least three hourly runs in a row. {}",
                 cluster.name,
                 latest(deadline)
             );
-            Finding::warning(Kind::SnapshotMissing, message, FIND_THE_CAUSE).with_shared_cause(Cause::HourlyRuns)
+            Finding::warning(Cause::HourlyRunsStopped, message, FIND_THE_CAUSE)
         };
         Some(finding.of_volume(volumes[0]))
     });
@@ -101,7 +83,7 @@ fn deadline_passed(context: &Context, cluster: &AuditedCluster, key: &MemberKey,
         None => advice!("{step} Take snapshots now:").command(context.shell.etcd_backup("backup", name)),
     };
     let finding = if key.is_main() { Finding::critical } else { Finding::warning };
-    finding(Kind::SnapshotMissing, message, next_step).with_shared_cause(Cause::DailyRun).shown_at(deadline.at)
+    finding(Cause::SnapshotOverdue, message, next_step).shown_at(deadline.at)
 }
 
 /// After a new start time, the due run may be older than the last snapshot.

@@ -13,13 +13,11 @@ use etcd_backup_core::shell::ShellCommand;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use super::volumes::{open_question, remove_from_cluster};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::Volumes;
 use crate::track::Context;
 
 /// One run of kops or Terraform creates its volumes within this time (an estimate).
@@ -31,8 +29,8 @@ const FILLED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
 /// A snapshot without data only shows for this long that its volume is blank.
 const BLANK_FOR: SignedDuration = SignedDuration::from_mins(30);
 
-pub fn rules() -> Vec<Rule> {
-    vec![Rule::of_cluster(Kind::VolumeDuplicated, &[Volumes], volume_duplicated)]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, volume_duplicated)
 }
 
 /// What speaks against a volume, the mildest first.
@@ -90,8 +88,8 @@ fn volume_duplicated(context: &Context, cluster: &AuditedCluster) -> Vec<Finding
         let next_step = open_question(cluster)
             .or(take_backup.clone())
             .unwrap_or_else(|| next_step(context, cluster, key, &choices));
-        let finding = Finding::critical(Kind::VolumeDuplicated, message, next_step);
-        finding.of_member(key).with_cause(Cause::Duplicate).obstacle_if(!has_stray)
+        let finding = Finding::critical(Cause::SeveralVolumes, message, next_step);
+        finding.of_member(key).obstacle_if(!has_stray)
     });
     findings.collect()
 }

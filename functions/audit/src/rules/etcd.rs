@@ -12,13 +12,11 @@ use etcd_backup_core::shell::ShellCommand;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use super::volumes::remove_from_cluster;
 use crate::facts::cluster::{AuditedCluster, BOOTED_WITHIN};
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Records, Snapshots, Volumes};
 use crate::track::Context;
 
 /// A member whose Leases are this much older than the others' is cut off, and the next failure costs the quorum. A
@@ -35,16 +33,12 @@ const QUOTA_BYTES: u64 = 2 << 30;
 const REPLACE_NONE: &str =
     "The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.";
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Records], members_only_listed)
-            .owning(|key| !key.is_critical()),
-        Rule::of_cluster(Kind::EtcdWarning, &[Records], |_, cluster| refuses_writes(cluster))
-            .owning(|key| key.is_critical() && matches!(key.cause, Some(Cause::EtcdFull | Cause::CorruptAlarm)))
-            .until_cluster_is_back(),
-        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Records], etcd_warning)
-            .owning(|key| !key.is_critical()),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        to_clusters(context, members_only_listed),
+        to_clusters(context, |_, cluster| refuses_writes(cluster)),
+        to_clusters(context, etcd_warning)
+    ))
 }
 
 /// A good snapshot of a member's present volume.
@@ -124,7 +118,7 @@ fn refuses_writes(cluster: &AuditedCluster) -> Option<Finding> {
         cluster.name,
         utc(backup.at)
     );
-    Some(Finding::critical(Kind::EtcdWarning, message, next_step).with_cause(cause).shown_at(backup.at))
+    Some(Finding::critical(cause, message, next_step).shown_at(backup.at))
 }
 
 fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -144,7 +138,7 @@ fn etcd_warning(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (cause, warning, next_step) in problems_of_etcd(&newest, quota_bytes) {
         let message = format!("etcd of {name}: {warning}");
-        findings.push(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(cause));
+        findings.push(Finding::warning(cause, message, next_step));
     }
     for own in &newest {
         let finding =
@@ -177,8 +171,8 @@ fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Fi
         "If etcdctl member list shows them, remove them with etcdctl before the next rolling update, also from events. \
          Otherwise the database only has old entries, which do no harm."
     );
-    let finding = Finding::warning(Kind::EtcdWarning, message, next_step.topic("change-members"));
-    Some(finding.of_etcd_cluster(&MAIN.into()).with_cause(Cause::ListedMembers(members)))
+    let finding = Finding::warning(Cause::ListedMembers(members), message, next_step.topic("change-members"));
+    Some(finding.of_etcd_cluster(&MAIN.into()))
 }
 
 fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read], newest: &[Read]) -> Option<Finding> {
@@ -194,7 +188,7 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read]
             .and("kops's spec no longer has this member.");
         let latest = newest.iter().max_by_key(|read| read.metadata.data_at)?;
         let next_step = after_removal(context, cluster, key, latest).topic("change-members");
-        return Some(Finding::warning(Kind::EtcdWarning, message, next_step));
+        return Some(Finding::warning(Cause::MemberCutOff, message, next_step));
     }
     let message = format!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
     let next_step = match &cluster.etcd.volumes[key][0].attachment {
@@ -208,7 +202,7 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read]
         )
         .commands([context.shell.etcd_backup("backup", name), context.shell.audit(Some(name))]),
     };
-    Some(Finding::warning(Kind::EtcdWarning, message, next_step))
+    Some(Finding::warning(Cause::MemberCutOff, message, next_step))
 }
 
 /// What to do about a member that kops's spec no longer has. `latest` is the snapshot with the newest data.
@@ -263,18 +257,18 @@ fn wrong_data(
         )
     };
     if newest.iter().any(|read| read.metadata.alarm() == Some(Alarm::Corrupt)) {
-        return Some(Finding::warning(Kind::EtcdWarning, message, REPLACE_NONE).with_cause(Cause::WrongData));
+        return Some(Finding::warning(Cause::WrongData, message, REPLACE_NONE));
     }
     let sound = newest.iter().filter(|read| read.is_sound(all) && !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
         let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
             .command(context.shell.plan(name));
-        return Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::WrongData));
+        return Some(Finding::warning(Cause::WrongData, message, next_step));
     }
     let next_step = advice!("Take its volume out of the cluster, and audit again. This deletes no data:")
         .command(remove_from_cluster(context, cluster.etcd.volumes[key][0]));
-    Some(Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::WrongData))
+    Some(Finding::warning(Cause::WrongData, message, next_step))
 }
 
 fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
@@ -294,7 +288,7 @@ fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
     let next_step = advice!("Look for the reason in the log of etcd-manager:").command(ShellCommand::new(
         "kubectl --namespace kube-system logs --tail -1 --selector k8s-app=etcd-manager-main | grep backup",
     ));
-    Some(Finding::warning(Kind::EtcdWarning, message, next_step).of_etcd_cluster(&MAIN.into()))
+    Some(Finding::warning(Cause::KopsBackupsDamaged, message, next_step).of_etcd_cluster(&MAIN.into()))
 }
 
 /// The problems of the whole etcd, each with its next step. Usually, all members show the same.

@@ -8,13 +8,13 @@ use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::BackupStore;
 use jiff::Timestamp;
 
-use super::rule::{EC2, Open, Rule};
-use super::{Results, doubts};
+use super::{Results, clearing, doubts};
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Sent, Status};
 use crate::model::Subject;
-use crate::model::cause::FindingKey;
 use crate::model::finding::Finding;
+use crate::model::key::FindingKey;
+use crate::model::source::EC2;
 use crate::model::source::Source::{Checks, Nodes, StateStore, Volumes};
 use crate::rules::verdict::Verdict;
 use crate::track::Context;
@@ -23,21 +23,14 @@ use crate::track::Context;
 pub struct Audited<'a> {
     context: &'a Context<'a>,
     results: &'a Results,
-    rules: &'a [Rule],
     subject: &'a Subject,
     symptoms: &'a [&'a Finding],
     found: BTreeSet<FindingKey>,
 }
 
 impl<'a> Audited<'a> {
-    pub fn new(
-        context: &'a Context,
-        results: &'a Results,
-        rules: &'a [Rule],
-        subject: &'a Subject,
-        symptoms: &'a [&'a Finding],
-    ) -> Self {
-        Self { context, results, rules, subject, symptoms, found: symptoms.iter().flat_map(|one| one.keys()).collect() }
+    pub fn new(context: &'a Context, results: &'a Results, subject: &'a Subject, symptoms: &'a [&'a Finding]) -> Self {
+        Self { context, results, subject, symptoms, found: symptoms.iter().flat_map(|one| one.keys()).collect() }
     }
 
     fn cluster(&self) -> Option<&'a AuditedCluster<'a>> {
@@ -55,28 +48,16 @@ impl<'a> Audited<'a> {
         own.any(|finding| finding.evidence_at.is_none_or(|at| at > restored_at))
     }
 
-    fn rules_of<'k>(&'k self, key: &'k FindingKey) -> impl Iterator<Item = &'k Rule> {
-        self.rules.iter().filter(move |rule| rule.owns(self.subject, key))
-    }
-
-    /// Whether a finding only ends when the cluster is back. Any loss of data does.
-    fn needs_cluster_back(&self, key: &FindingKey) -> bool {
-        key.is_data_loss || self.rules_of(key).any(|rule| rule.needs_cluster_back)
-    }
-
-    /// What its rules say about a finding that was sent, if none has found it.
-    fn unless_found(&self, Sent { key, since, .. }: &Sent) -> Status {
+    /// What the audit says about a finding that was sent, if no rule has found it.
+    fn unless_found(&self, sent: &Sent) -> Status {
         let context = self.context;
-        let open = self.cluster().map(|cluster| {
-            let is_restorable = self.results.verdicts[&cluster.name].is_restorable();
-            Open { context, cluster, key, since: *since, is_restorable }
-        });
         let is_unknown = match self.cluster() {
-            Some(cluster) => self.needs_cluster_back(key) && !is_back(context, self.results, cluster),
+            Some(cluster) => sent.key.cause.needs_cluster_back() && !is_back(context, self.results, cluster),
             None => self.subject.is_some() && context.account.may_miss_clusters(),
         };
-        let of_rules = self.rules_of(key).map(|rule| rule.status(context, self.subject, open.as_ref()));
-        of_rules.chain(is_unknown.then_some(Status::Unknown)).min().unwrap_or(Status::Clear)
+        let audited = self.cluster().map(|cluster| (cluster, self.results.verdicts[&cluster.name].is_restorable()));
+        let status = clearing::status(context, self.subject, audited, sent);
+        if is_unknown { status.min(Status::Unknown) } else { status }
     }
 }
 
@@ -109,12 +90,12 @@ impl Evidence for Audited<'_> {
             let may_be_open = is_lost && (results.has_any_critical() || context.account.may_miss_clusters());
             return (!has_critical && !may_be_open).then_some(End::Resolved);
         };
-        let has_loss = self.found.iter().any(|key| key.is_data_loss);
+        let has_loss = self.found.iter().any(FindingKey::is_data_loss);
         match self.cluster() {
             _ if !context.sources.has_all(&None, EC2) => None,
             _ if context.accepted_at(name) >= Some(incident.since) && !has_loss => Some(End::Accepted),
             Some(cluster) => {
-                let needs_back = is_lost || incident.findings.values().any(|key| self.needs_cluster_back(key));
+                let needs_back = is_lost || incident.findings.values().any(|key| key.cause.needs_cluster_back());
                 if needs_back && !has_critical && is_back_unverified(context, cluster) {
                     return Some(End::Unverified);
                 }
@@ -142,7 +123,7 @@ impl Evidence for Audited<'_> {
             store.newest_backup(now).is_none_or(|backup| now.duration_since(backup.at) > age_max)
         };
         incident.end == Some(End::Resolved)
-            && incident.findings.values().any(|key| self.needs_cluster_back(key))
+            && incident.findings.values().any(|key| key.cause.needs_cluster_back())
             && cluster.etcd.volumes.keys().any(|key| key.is_main() && cluster.health.is_removed(key))
             && cluster.state_store.backup_stores.iter().any(lacks_backup)
     }

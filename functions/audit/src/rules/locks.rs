@@ -9,18 +9,17 @@ use etcd_backup_core::restore::Job;
 use etcd_backup_core::shell::ShellCommand;
 use jiff::{SignedDuration, Timestamp};
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
+use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::Records;
 use crate::track::Context;
 
 /// A temporary failure is only a finding after this time.
 const LOCK_AWAITED: SignedDuration = SignedDuration::from_hours(2);
 
-pub fn rules() -> Vec<Rule> {
-    vec![Rule::of_cluster(Kind::LockFailed, &[Records], lock_failed)]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, lock_failed)
 }
 
 fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -31,7 +30,7 @@ fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
         || lock.failing_since.is_some_and(|since| context.now > since + LOCK_AWAITED);
     let why = lock.why_undone().filter(|_| is_lasting)?;
     let message = format!("The check of {} could not lock a snapshot of {}:\n{why}", utc(run.began_at), cluster.name);
-    Some(Finding::warning(Kind::LockFailed, message, "When that is solved, one is locked within an hour."))
+    Some(Finding::warning(Cause::NotLocked, message, "When that is solved, one is locked within an hour."))
 }
 
 /// A further line about the newest snapshot that has a long lock.

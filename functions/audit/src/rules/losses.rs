@@ -4,16 +4,15 @@ use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::Doubtful;
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::cluster::tags::OFF;
-use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{NO_KOPS, count, list, utc};
 use etcd_backup_core::health::{Filling, Member};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
 use etcd_backup_core::restore::{Action, Event};
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty, VolumeFault};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 
-use super::rule::{EC2, Rule};
+use super::apply::to_clusters;
 use super::state_store::backups_stopped;
 use super::untagged;
 use super::volumes::{has_wrong_tags, open_question, remove_from_cluster};
@@ -21,52 +20,39 @@ use crate::facts::cluster::{AuditedCluster, NEW_WITHIN};
 use crate::model::cause::Cause;
 use crate::model::effect::Effect;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Groups, Nodes, Records, Snapshots, Volumes};
+use crate::model::source::Source::{Nodes, Records, Snapshots};
 use crate::rules::locks::long_lock;
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        // Only the records show that a person has accepted the deletion.
-        Rule::of_cluster(Kind::VolumeMissing, &[Volumes, Records], cluster_deleted).until_cluster_is_back(),
-        Rule::of_cluster(Kind::VolumeMissing, &[Volumes], |context, cluster| {
-            if has_blank(cluster) { Vec::new() } else { volume_missing(context, cluster) }
-        })
-        .until_cluster_is_back(),
-        // Only snapshots show that etcd has filled a new volume.
-        Rule::of_cluster(Kind::VolumeMissing, EC2, |context, cluster| {
-            if has_blank(cluster) { volume_missing(context, cluster) } else { Vec::new() }
-        })
-        .until_cluster_is_back(),
-        // Only the groups tell an outage from a parked cluster.
-        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Groups], volumes_detached)
-            .owning(|key| key.is_critical() && key.cause.is_none())
-            .until_cluster_is_back(),
-        Rule::of_cluster(Kind::EtcdWarning, &[Volumes, Snapshots, Groups, Records], never_run)
-            .owning(|key| key.cause == Some(Cause::NeverRun)),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        to_clusters(context, cluster_deleted),
+        to_clusters(context, volume_missing),
+        to_clusters(context, volumes_detached),
+        to_clusters(context, never_run)
+    ))
 }
 
 fn cluster_deleted(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let (name, deletion) = (&cluster.name, cluster.deletion()?);
+    // Only the records show that a person has accepted the deletion.
+    let (name, deletion) = (&cluster.name, cluster.deletion().filter(|_| context.account.has(Records))?);
     let message = format!("{name} has no etcd volumes any more. {} {}", deletion.text(), backups(cluster));
     let next_step = deletion
         .next_step(name, context.shell)
         .then("All steps that bring it back: etcd-backup explain deleted-cluster")
         .then(context.shell.offer_accept(name))
         .then(format!("To never hear of a short-lived cluster, add the tag {OFF}=off to its cloudLabels in kops."));
-    Some(all_lost(cluster, message, next_step, Some(Cause::ClusterDeleted)).obstacle_if(true).causing(Effect::Deleted))
-}
-
-fn has_blank(cluster: &AuditedCluster) -> bool {
-    cluster.health.all_members().any(|member| member.fault == Some(VolumeFault::Blank))
+    Some(all_lost(cluster, message, next_step, Cause::ClusterDeleted).obstacle_if(true).causing(Effect::Deleted))
 }
 
 fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
     let AuditedCluster { name, health, .. } = cluster;
     let is_untagged = matches!(health.state(), ClusterState::Unknown(Uncertainty::Untagged(_)));
     if cluster.deletion().is_some() || cluster.is_restoring() || is_untagged || context.is_name_reused(cluster) {
+        return Vec::new();
+    }
+    // Only snapshots show that etcd has filled a new volume.
+    if !context.account.has(Snapshots) && health.all_members().any(|member| member.fault == Some(VolumeFault::Blank)) {
         return Vec::new();
     }
     let mut next_step = untagged::before(next_step(context, cluster), context, cluster);
@@ -82,7 +68,7 @@ fn volume_missing(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
             Effect::MayBeDown => format!("{name} has no etcd volumes any more, unless they have only lost their tags."),
             _ => format!("{name} is down. It has no etcd volumes any more."),
         };
-        let finding = all_lost(cluster, format!("{message} {}", backups(cluster)), next_step, None);
+        let finding = all_lost(cluster, format!("{message} {}", backups(cluster)), next_step, Cause::AllVolumesLost);
         return vec![finding.obstacle_if(cluster.backups.is_empty()).causing(effect)];
     }
     let (new, started): (Vec<_>, Vec<_>) = health.etcd_clusters().partition(|name| cluster.awaits_start(name));
@@ -111,7 +97,7 @@ fn of_new_etcd(context: &Context, cluster: &AuditedCluster, etcd_cluster: &EtcdC
     } else {
         advice!("kops takes a failed volume for a working one, so remove its tags:").commands(untag).then(create)
     };
-    Some(Finding::warning(Kind::VolumeMissing, message, next_step).of_etcd_cluster(etcd_cluster))
+    Some(Finding::warning(Cause::NewEtcdLacksVolumes, message, next_step).of_etcd_cluster(etcd_cluster))
 }
 
 /// The commands that take the failed volumes out of a cluster.
@@ -137,10 +123,9 @@ fn effect(context: &Context, cluster: &AuditedCluster, etcd_cluster: &EtcdCluste
 }
 
 /// A lost cluster is news again if its backups go, too, or if it is deleted with its private keys.
-fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Option<Cause>) -> Finding {
+fn all_lost(cluster: &AuditedCluster, message: String, next_step: Advice, cause: Cause) -> Finding {
     let has_no_backup = cluster.backups.is_empty() && !cluster.has_unlisted_backups;
-    let cause = if has_no_backup { Some(Cause::Refusal(ErrorKind::NoBackup)) } else { cause };
-    Finding { cause, ..Finding::critical(Kind::VolumeMissing, message, next_step).data_loss_if(true) }
+    Finding::critical(if has_no_backup { Cause::LostWithoutBackup } else { cause }, message, next_step)
 }
 
 fn of_etcd_cluster(
@@ -157,9 +142,8 @@ fn of_etcd_cluster(
     // Without a backup, the verdict has a finding of its own.
     let is_obstacle = matches!(cluster.health.state(), ClusterState::Deleted(_)) && !cluster.backups.is_empty();
     let effect = effect(context, cluster, etcd_cluster);
-    let finding = |message: String| {
-        let finding = Finding::critical(Kind::VolumeMissing, message, next_step.clone());
-        finding.data_loss_if(is_data_loss).obstacle_if(is_obstacle).causing(effect.clone())
+    let finding = |cause, message: String| {
+        Finding::critical(cause, message, next_step.clone()).obstacle_if(is_obstacle).causing(effect.clone())
     };
     let all_have = |fault| members.iter().all(|member| member.fault == Some(fault));
     if all_have(VolumeFault::NoVolume) {
@@ -169,12 +153,12 @@ fn of_etcd_cluster(
             "has no volumes"
         };
         let message = format!("The etcd cluster {etcd_cluster} of {name} {lack}.");
-        return vec![finding(message).with_cause(Cause::AllVolumes).of_etcd_cluster(etcd_cluster)];
+        return vec![finding(Cause::EtcdClusterLost { is_data_loss }, message).of_etcd_cluster(etcd_cluster)];
     }
     if all_have(VolumeFault::Blank) && needs_restore && etcd_cluster.is_main() {
         let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
         let next_step = next_step.clone().then(context.shell.offer_accept(name));
-        return vec![Finding { next_step, ..finding(message) }.of_etcd_cluster(etcd_cluster)];
+        return vec![Finding { next_step, ..finding(Cause::AllVolumesBlank, message) }.of_etcd_cluster(etcd_cluster)];
     }
     let so = if needs_restore { ", so etcd has lost its quorum" } else { "" };
     // The other members fill a blank volume, if enough of them are left.
@@ -184,7 +168,7 @@ fn of_etcd_cluster(
     let lost = members.iter().filter(|member| !member.has_data() && !may_be_filled(member));
     let findings = lost.filter_map(|Member { key, fault, .. }| {
         let fault = (*fault)?;
-        Some(finding(format!("{key} of {name} {fault}{so}.")).of_member(key).with_cause(Cause::Fault(fault)))
+        Some(finding(Cause::MemberLost { fault, is_data_loss }, format!("{key} of {name} {fault}{so}.")).of_member(key))
     });
     findings.collect()
 }
@@ -212,7 +196,7 @@ fn volumes_detached(context: &Context, cluster: &AuditedCluster) -> Option<Findi
         advice!("The volumes of {keys} are still there. See why their control-plane nodes don't come back:")
     }
     .command(activities);
-    Some(Finding::critical(Kind::EtcdWarning, message, next_step))
+    Some(Finding::critical(Cause::EtcdDown, message, next_step))
 }
 
 /// A new cluster has no data to lose. It must not get the file `etcd-cluster-created`, or its etcd would never start.
@@ -227,7 +211,7 @@ fn never_run(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     } else {
         "Read /var/log/etcd.log on a control-plane node.".into()
     };
-    is_late.then(|| Finding::warning(Kind::EtcdWarning, message, next_step).with_cause(Cause::NeverRun))
+    is_late.then(|| Finding::warning(Cause::NeverRun, message, next_step))
 }
 
 /// A sentence on what is left to restore from, and a line on the long lock.

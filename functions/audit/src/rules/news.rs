@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_core::state_store::COMMAND_WAITS;
 use itertools::{Itertools, chain};
 
 use super::Results;
 use super::evidence::Audited;
 use crate::memory::Notes;
-use crate::memory::history::{End, Evidence, Incident, past_incidents};
+use crate::memory::history::{End, Evidence, Incident, Sent, past_incidents};
 use crate::model::Subject;
-use crate::model::cause::FindingKey;
+use crate::model::cause::Cause;
+use crate::model::key::FindingKey;
 use crate::track::Context;
 
 #[derive(Default)]
@@ -23,7 +25,7 @@ pub struct News {
 
 impl News {
     pub fn new(context: &Context, results: &Results) -> Self {
-        let (memory, now, rules) = (&context.account.memory, context.now, super::all());
+        let (memory, now) = (&context.account.memory, context.now);
         let symptoms = results.symptoms.iter().into_group_map_by(|finding| &finding.cluster);
         let audited = context.clusters.keys().cloned().map(Some);
         let lost = memory.lost_incidents();
@@ -35,8 +37,13 @@ impl News {
             if lost.contains(&subject) {
                 notes.history.incident = Some(Incident::new(now));
             }
-            let evidence = Audited::new(context, results, &rules, &subject, own);
+            let evidence = Audited::new(context, results, &subject, own);
             let changes = notes.history.add(&evidence);
+            let is_about_command =
+                |sent: &Sent| matches!(&sent.key.cause, Cause::BackupStoreFiles(name) if name == COMMAND_WAITS);
+            // A cluster whose notes are empty needs no record.
+            let has_notes = notes != Notes::default() || memory.stored.contains_key(&subject);
+            notes.has_alert_about_command = has_notes.then(|| notes.history.sent.iter().any(is_about_command));
             notes.past_incidents = past_incidents(&memory.of(&subject).past_incidents, changes.ended.as_ref(), now);
             news.ended.extend(changes.ended.map(|incident| (subject.clone(), incident)));
             news.new.insert(subject.clone(), changes.new);
@@ -56,5 +63,5 @@ impl News {
 /// How an incident that no history has would end now.
 pub fn end_of(context: &Context, results: &Results, subject: &Subject, incident: &Incident) -> Option<End> {
     let own = results.symptoms.iter().filter(|finding| finding.cluster == *subject).collect_vec();
-    Audited::new(context, results, &super::all(), subject, &own).end_of(incident)
+    Audited::new(context, results, subject, &own).end_of(incident)
 }

@@ -6,25 +6,18 @@ use etcd_backup_core::ids::MAIN;
 use itertools::chain;
 use jiff::SignedDuration;
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use super::state_store::backups_stopped;
 use crate::facts::cluster::{AuditedCluster, BACKUP_INTERVAL};
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Records, Snapshots, Volumes};
 use crate::track::Context;
 
 /// The good data may always be this old.
-const AGE_ALLOWED: SignedDuration = SignedDuration::from_hours(3);
+pub const AGE_ALLOWED: SignedDuration = SignedDuration::from_hours(3);
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Snapshots, Records], no_good_new_backups)
-            .owning(|key| key.cause == Some(Cause::OldData))
-            // Only new good data ends it.
-            .hidden_if(|open| open.cluster.data.good_at < Some(open.since - AGE_ALLOWED)),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, no_good_new_backups)
 }
 
 fn no_good_new_backups(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -54,5 +47,5 @@ fn no_good_new_backups(context: &Context, cluster: &AuditedCluster) -> Option<Fi
     );
     let next_step = advice!("If kubectl gets no answer, etcd is down. To see what is wrong with each backup:")
         .command(context.shell.etcd_backup("list", &cluster.name));
-    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::OldData).shown_at(bad.at))
+    Some(Finding::critical(Cause::OldData, message, next_step).shown_at(bad.at))
 }

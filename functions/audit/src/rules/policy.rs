@@ -6,27 +6,23 @@ use etcd_backup_core::dlm::{
     DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt,
 };
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 
-use super::rule::{EC2, Rule};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::effect::Effect;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Dlm, Snapshots, Volumes};
+use crate::model::source::Source::Volumes;
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        // Only snapshots show that a policy which DLM has stopped works again.
-        Rule::of_account(Kind::PolicyMissing, &[Dlm], policy_missing).cleared_with(EC2),
-        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm, Volumes, Snapshots], policy_unmanaged)
-            .owning(|key| matches!(key.cause, Some(Cause::Policy(_) | Cause::Consent(_)))),
-        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm], age_too_short),
-        Rule::of_account(Kind::PolicyUnmanaged, &[Dlm], no_room_for_schedule),
-        Rule::of_account(Kind::LockFailed, &[Dlm], retention_too_short_for_locks),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        policy_missing(context),
+        policy_unmanaged(context),
+        age_too_short(context),
+        no_room_for_schedule(context),
+        retention_too_short_for_locks(context)
+    ))
 }
 
 /// This also names the clusters that lack snapshots because of it.
@@ -89,7 +85,7 @@ fn policy_missing(context: &Context) -> Option<Finding> {
     };
     // Without a stack, nobody has asked for snapshots.
     let finding = if context.settings.is_local() { Finding::warning } else { Finding::critical };
-    let finding = finding(Kind::PolicyMissing, message, next_step);
+    let finding = finding(Cause::NoPolicy, message, next_step);
     Some(if clusters.len() > 1 { Finding { clusters, ..finding } } else { finding })
 }
 
@@ -119,7 +115,7 @@ fn other_policies(context: &Context) -> Option<Finding> {
             (message, next_step.command(context.shell.converge()))
         }
     };
-    Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(ids.join(","))))
+    Some(Finding::warning(Cause::OtherPolicies(ids.join(",")), message, next_step))
 }
 
 fn policy_unmanaged(context: &Context) -> Vec<Finding> {
@@ -138,8 +134,7 @@ fn policy_unmanaged(context: &Context) -> Vec<Finding> {
     };
     // The changes are the cause, so the finding is sent again if another one begins to wait.
     let ask = |message: String, next_step: Advice| {
-        Finding::warning(Kind::PolicyUnmanaged, message, next_step.command(context.shell.converge()))
-            .with_cause(Cause::Consent(waiting.clone()))
+        Finding::warning(Cause::Consent(waiting.clone()), message, next_step.command(context.shell.converge()))
     };
     if !policy.is_adopted() {
         let mut message = format!("converge doesn't manage the DLM policy {} yet.", policy.id);
@@ -161,8 +156,7 @@ fn policy_unmanaged(context: &Context) -> Vec<Finding> {
         let message = format!("There is another DLM policy for the etcd volumes: {id}. {} is enough.", policy.id);
         let delete = context.shell.aws("dlm delete-lifecycle-policy").option("--policy-id", id);
         let next_step = advice!("If nobody needs {id}, delete it. Its snapshots stay:").command(delete);
-        findings
-            .push(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::Policy(id.clone())));
+        findings.push(Finding::warning(Cause::OtherPolicies(id.clone()), message, next_step));
     }
     findings
 }
@@ -179,7 +173,7 @@ fn age_too_short(context: &Context) -> Vec<Finding> {
         );
         let cause = Cause::ShortAge(wanted.kind(), policy?.retention(name));
         let next_step = "converge doesn't change a retention by age. Raise it in the DLM policy, or lower the setting.";
-        Some(Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(cause))
+        Some(Finding::warning(cause, message, next_step))
     });
     findings.collect()
 }
@@ -201,7 +195,7 @@ fn retention_too_short_for_locks(context: &Context) -> Option<Finding> {
     let next_step = "Keep them for at least 4 days, or 9 for locks of 7 days. If the schedule has a retention by age, \
                      raise that in the DLM policy. Otherwise raise the stack's parameter RetainCount: snapshots are \
                      kept for IntervalHours x RetainCount hours.";
-    Some(Finding::warning(Kind::LockFailed, message, next_step).with_cause(Cause::ShortRetention))
+    Some(Finding::warning(Cause::TooShortForLocks, message, next_step))
 }
 
 /// converge adds a missing schedule within an hour, unless the policy is full. No other rule checks a missing one.
@@ -217,7 +211,7 @@ fn no_room_for_schedule(context: &Context) -> Vec<Finding> {
         let switch_off = "If you need no hourly snapshots, set the stack's parameter HourlyRetainCount to 0 instead.";
         let next_step = advice!("Remove a schedule that you don't need. prune can then delete its snapshots.")
             .then((name == HOURLY_SCHEDULE_NAME).then_some(switch_off));
-        Finding::warning(Kind::PolicyUnmanaged, message, next_step).with_cause(Cause::NoRoom(kind))
+        Finding::warning(Cause::NoRoom(kind), message, next_step)
     });
     findings.collect()
 }

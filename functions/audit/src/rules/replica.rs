@@ -3,14 +3,13 @@
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::format::{sanitize, short_list, utc};
 use etcd_backup_core::ids::MAIN;
+use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{StateStore, Volumes};
 use crate::read::replica::{File, Replica};
 use crate::track::Context;
 
@@ -20,18 +19,13 @@ const LAG_MAX: SignedDuration = SignedDuration::from_hours(2);
 /// How many files a message names.
 const NAMED_MAX: usize = 3;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_account(Kind::ReplicaStale, &[], replica_misnamed),
-        Rule::of_cluster(Kind::ReplicaStale, &[Volumes], replica_behind)
-            .or_kind(Kind::ReplicaIncomplete)
-            .cleared_with(&[StateStore]),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(replica_misnamed(context), to_clusters(context, replica_behind)))
 }
 
 fn replica_misnamed(context: &Context) -> Option<Finding> {
     let problem = context.settings.replicas().err()?;
-    Some(Finding::warning(Kind::ReplicaStale, format!("No replica is checked. {problem}"), "Correct the setting."))
+    Some(Finding::warning(Cause::ReplicaMisnamed, format!("No replica is checked. {problem}"), "Correct the setting."))
 }
 
 fn replica_behind(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -41,9 +35,7 @@ fn replica_behind(context: &Context, cluster: &AuditedCluster) -> Option<Finding
         }
         Err(error) => {
             let message = format!("The replica of {} can't be checked:\n{error}", cluster.name);
-            let finding =
-                Finding::warning(Kind::ReplicaStale, message, "Check the name and the policy of that bucket.");
-            Some(finding.with_shared_cause(Cause::Unreadable))
+            Some(Finding::warning(Cause::ReplicaUnreadable, message, "Check the name and the policy of that bucket."))
         }
     }
 }
@@ -60,7 +52,7 @@ fn replica_stale(context: &Context, cluster: &AuditedCluster, replica: &Replica)
     let message = format!("The replica {folder} has {found}. The state store has one from {}.", utc(latest));
     let show = context.shell.s3("s3api get-bucket-replication").option("--bucket", &store.found_in.first()?.bucket);
     let next_step = advice!("Check the replication rule and its role:").command(show);
-    Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_cause(Cause::Behind))
+    Some(Finding::warning(Cause::ReplicaBehind, message, next_step))
 }
 
 fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Replica) -> Option<Finding> {
@@ -68,7 +60,7 @@ fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Rep
     let Some(files) = &replica.files else {
         let message = format!("The policy of the replica {folder} doesn't let the audit list the keys and the spec.");
         let next_step = "In the replica's account, update its stack with the replica.yaml of this version.";
-        return Some(Finding::warning(Kind::ReplicaStale, message, next_step).with_shared_cause(Cause::ReplicaPolicy));
+        return Some(Finding::warning(Cause::ReplicaPolicy, message, next_step));
     };
     let wrong = Vec::from_iter(files.iter().filter(|file| is_wrong(file, context.now)).map(|file| &file.path));
     if wrong.is_empty() {
@@ -83,7 +75,7 @@ fn replica_incomplete(context: &Context, cluster: &AuditedCluster, replica: &Rep
     let copy = copy.words("--recursive --exclude 'backups/etcd/*/20*'");
     let of_backup = wrong.iter().filter(|path| path.starts_with("backups/etcd/main/20"));
     let copy = of_backup.fold(copy, |copy, path| copy.option("--include", path));
-    Some(Finding::warning(Kind::ReplicaIncomplete, message, advice!("Copy them from the state store:").command(copy)))
+    Some(Finding::warning(Cause::ReplicaIncomplete, message, advice!("Copy them from the state store:").command(copy)))
 }
 
 /// Whether a copy is missing, older or of another size, and no delay of S3 explains that.

@@ -5,28 +5,21 @@ use etcd_backup_core::cluster::tags::RESTORE;
 use etcd_backup_core::format::{NO_KOPS, sanitize, utc};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::restore::{Restore, Stage, Warning};
+use itertools::chain;
 
-use super::rule::{Open, Rule};
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Records, Volumes};
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_all(Kind::RestoreUnfinished, &[Volumes, Records], restore_unfinished).hidden_if(is_still_down),
-        Rule::of_all(Kind::RestoreUnfinished, &[Records], record_unreadable),
-        Rule::of_cluster(Kind::RestoreUnfinished, &[Volumes], between_volumes),
-        Rule::of_cluster(Kind::NotRestorable, &[Records], drill_failed)
-            .owning(|key| matches!(key.cause, Some(Cause::Drill | Cause::Leftovers))),
-    ]
-}
-
-/// While its new nodes start, no other finding says that a cluster is down.
-fn is_still_down(Open { cluster, .. }: &Open) -> bool {
-    cluster.health.state().is_down() && !cluster.is_stopped
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        restore_unfinished(context),
+        record_unreadable(context),
+        to_clusters(context, between_volumes),
+        to_clusters(context, drill_failed)
+    ))
 }
 
 /// This looks at all records, because nothing else may be left of a cluster during its restore.
@@ -56,7 +49,7 @@ fn restore_unfinished(context: &Context) -> Vec<Finding> {
         );
         let status = context.shell.etcd_backup("status", name);
         let next_step = advice!("See how to finish the restore. Until then, {NO_KOPS}:").command(status);
-        findings.push(Finding::critical(Kind::RestoreUnfinished, message, next_step).of_cluster(name));
+        findings.push(Finding::critical(Cause::RestoreUnfinished, message, next_step).of_cluster(name));
     }
     findings
 }
@@ -65,8 +58,8 @@ fn restore_unfinished(context: &Context) -> Vec<Finding> {
 fn record_unreadable(context: &Context) -> Vec<Finding> {
     let of_existing = context.account.records.iter().filter(|(name, _)| context.clusters.contains_key(*name));
     let findings = of_existing.filter_map(|(name, records)| {
-        let finding = Finding::critical(Kind::RestoreUnfinished, records.blocked_by.clone()?, "");
-        Some(finding.with_cause(Cause::Unreadable).of_cluster(name).obstacle_if(true))
+        let finding = Finding::critical(Cause::RestoresUnreadable, records.blocked_by.clone()?, "");
+        Some(finding.of_cluster(name).obstacle_if(true))
     });
     findings.collect()
 }
@@ -88,7 +81,7 @@ fn between_volumes(context: &Context, cluster: &AuditedCluster) -> Option<Findin
          the plan:"
     )
     .command(context.shell.plan(name));
-    Some(Finding::critical(Kind::RestoreUnfinished, message, next_step))
+    Some(Finding::critical(Cause::RestoreUnfinished, message, next_step))
 }
 
 /// A further sentence if the cluster is down.
@@ -108,16 +101,11 @@ fn drill_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> 
     let written_at = cluster.last_restore().filter(|restore| !restore.plan.event.copy).and_then(Restore::done_at);
     if drill.stage == Stage::Done || written_at >= Some(drill.started_at) {
         let message = advice!("No further drill of {name} begins by itself after that of {at}.").then(leftovers?);
-        return Some(Finding::warning(Kind::NotRestorable, message, next_step).with_cause(Cause::Leftovers));
+        return Some(Finding::warning(Cause::DrillLeftovers, message, next_step));
     }
     let why = drill.problem.as_ref().map(|problem| problem.text(event, context.shell));
     let message = advice!("{name} can't be restored, because its drill of {at} has failed:")
         .then(why.unwrap_or("It made no progress for two hours.".into()))
         .then(leftovers);
-    Some(
-        Finding::critical(Kind::NotRestorable, message, next_step)
-            .with_cause(Cause::Drill)
-            .shown_at(drill.started_at)
-            .obstacle_if(true),
-    )
+    Some(Finding::critical(Cause::DrillFailed, message, next_step).shown_at(drill.started_at).obstacle_if(true))
 }

@@ -10,12 +10,13 @@ use etcd_backup_core::ids::{MAIN, MemberKey, SnapshotId};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
-use super::rule::{EC2, Open, Rule};
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::AUDITED_EVERY;
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::Cause;
 use crate::model::finding::{Finding, described};
-use crate::model::kind::{Kind, Severity};
+use crate::model::key::FindingKey;
+use crate::model::kind::Severity;
 use crate::track::runs::{Runs, lacks_too_many};
 use crate::track::{Context, Tracked};
 
@@ -23,15 +24,8 @@ use crate::track::{Context, Tracked};
 const NAMED_MAX: usize = 3;
 const DAYS_MAX: usize = 14;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_cluster(Kind::RetentionWrong, EC2, retention_wrong)
-            .owning(|key| !matches!(key.cause, Some(Cause::Surplus(_) | Cause::Orphans)))
-            // The rule waits until a gap has ended.
-            .hidden_if(|Open { context, cluster, key, .. }| {
-                !key.is_critical() && context.tracked(cluster).deadlines.values().any(|it| it.is_reported(context.now))
-            }),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, retention_wrong)
 }
 
 /// A promised snapshot that is gone.
@@ -65,15 +59,14 @@ fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Findin
         (!members.is_empty()).then_some((*kind, book.terms.count, members))
     }));
 
-    let key = |severity, cause| FindingKey::new(Kind::RetentionWrong, severity, cause);
     let causes = chain!(
         gone.iter().map(|one| Cause::Deletion(one.found_at)).dedup(),
         missed_run.map(Cause::MissedRun),
         sparse.iter().map(|(kind, ..)| Cause::ManyMissedRuns(*kind)),
     );
-    let mut events = causes.map(|cause| key(Severity::Warning, cause)).collect_vec();
+    let mut events = causes.map(|cause| FindingKey::new(cause, Severity::Warning)).collect_vec();
     let newest = gone.first().map(|one| one.found_at);
-    events.first()?;
+    let cause = events.first()?.cause.clone();
 
     let mut sentences = Vec::new();
     if !gone.is_empty() {
@@ -99,10 +92,10 @@ fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Findin
     } else {
         "Look in CloudTrail for calls of DeleteSnapshot, and stop whatever makes them."
     };
-    let mut finding = Finding::warning(Kind::RetentionWrong, sentences.join("\n"), next_step);
+    let mut finding = Finding::warning(cause, sentences.join("\n"), next_step);
     finding.evidence_at = newest;
     if let Some(found_at) = most_are_gone(context, cluster, &gone) {
-        events.push(key(Severity::Critical, Cause::Deletion(found_at)));
+        events.push(FindingKey::new(Cause::Deletion(found_at), Severity::Critical));
         finding = Finding { severity: Severity::Critical, ..finding }.shown_at(found_at);
     }
     let mut members =

@@ -8,16 +8,14 @@ use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, NAME, Tags, 
 use etcd_backup_core::cluster::{Snapshot, Volume, create_tags, delete_tags};
 use etcd_backup_core::format::{sanitize, short_list};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 
-use super::deadlines::{has_effect, with_effect};
-use super::rule::{EC2, Rule};
+use super::apply::to_clusters;
+use super::deadlines::with_effect;
 use super::tag_corrections::{is_new_and_hidden, snapshot_corrections};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, described};
-use crate::model::kind::Kind;
-use crate::model::source::Source::Dlm;
 use crate::track::Context;
 
 /// How many snapshots a message names.
@@ -25,11 +23,8 @@ const NAMED_MAX: usize = 3;
 /// How many snapshots a command tags (EC2 API reference, `CreateTags`). The next audit has the rest.
 const TAGGED_MAX: usize = 1_000;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_all(Kind::SnapshotTagWrong, EC2, snapshot_tag_wrong).cleared_with(&[Dlm]).hidden_if(has_effect),
-        Rule::of_cluster(Kind::SnapshotTagWrong, EC2, snapshots_disowned),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(snapshot_tag_wrong(context), to_clusters(context, snapshots_disowned)))
 }
 
 /// Checks the tags of the snapshots that our DLM policy took of each volume.
@@ -51,8 +46,7 @@ fn snapshot_tag_wrong(context: &Context) -> Vec<Finding> {
             sanitize(&keys.join(" and ")),
             short_list(snapshots, NAMED_MAX)
         );
-        let finding = Finding::warning(Kind::SnapshotTagWrong, message, how_to_tag(context, &found))
-            .with_cause(Cause::tag_keys(keys));
+        let finding = Finding::warning(Cause::SnapshotTags(keys), message, how_to_tag(context, &found));
         let hidden = found.iter().filter(|(_, snapshot, _)| is_new_and_hidden(context, snapshot));
         let finding = with_effect(finding, context, hidden.map(|(volume, ..)| *volume).dedup());
         match (found.iter().map(|(volume, ..)| *volume).all_equal_value(), &cluster) {
@@ -82,7 +76,7 @@ fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option<Fin
     disowned.retain(|(snapshot, _)| !corrected.contains(&snapshot.id));
     let by_fix = disowned.iter().map(|(one, key)| (tags_for_member(cluster, one, key), &one.id)).into_group_map();
     let keys = by_fix.keys().flat_map(|(right, foreign)| right.keys().chain(foreign)).cloned().sorted().dedup();
-    let cause = Cause::tag_keys(keys);
+    let cause = Cause::SnapshotTags(keys.collect());
     let commands = by_fix.into_iter().sorted().flat_map(|((right, foreign), mut ids)| {
         ids.truncate(TAGGED_MAX);
         let delete = (!foreign.is_empty()).then(|| delete_tags(context.shell, &ids, &foreign));
@@ -93,7 +87,7 @@ fn snapshots_disowned(context: &Context, cluster: &AuditedCluster) -> Option<Fin
         short_list(disowned.iter().map(|(snapshot, key)| format!("{} of {key}", snapshot.id)), NAMED_MAX)
     );
     let next_step = advice!("Correct their tags:").commands(commands);
-    (!disowned.is_empty()).then(|| Finding::warning(Kind::SnapshotTagWrong, message, next_step).with_cause(cause))
+    (!disowned.is_empty()).then(|| Finding::warning(cause, message, next_step))
 }
 
 /// The tags that a snapshot needs to count for a member, and the keys of those that it must lose.

@@ -2,25 +2,23 @@
 
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::OFF;
+use itertools::chain;
 
-use super::rule::Rule;
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Groups, Records, Snapshots, Volumes};
 use crate::track::Context;
 
 /// The functions have the memory and the time for so many clusters: see `make bench ONLY='large_audit morning'`.
 const CLUSTERS_MAX: usize = 500;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_account(Kind::ClusterMissing, &[Volumes, Snapshots, Groups], cluster_missing),
-        Rule::of_account(Kind::TooManyClusters, &[], too_many_clusters).cleared_with(&[Volumes, Groups]),
-        Rule::of_cluster(Kind::NotRestorable, &[Records], accepted_unreadable)
-            .owning(|key| key.cause == Some(Cause::Unreadable)),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        cluster_missing(context),
+        too_many_clusters(context),
+        to_clusters(context, accepted_unreadable)
+    ))
 }
 
 /// A stack or a pipeline in the wrong Region would otherwise pass for ever.
@@ -30,10 +28,10 @@ fn cluster_missing(context: &Context) -> Option<Finding> {
     }
     let message = format!("No clusters were found in {}, so nothing is protected there.", context.shell.region);
     Some(if context.settings.is_local() {
-        Finding::critical(Kind::ClusterMissing, message, "Name the Region of your clusters with --region.")
+        Finding::critical(Cause::NoCluster, message, "Name the Region of your clusters with --region.")
     } else {
         // A stack may be deployed before its first cluster.
-        Finding::warning(Kind::ClusterMissing, message, "Deploy the stack in the account and Region of your clusters.")
+        Finding::warning(Cause::NoCluster, message, "Deploy the stack in the account and Region of your clusters.")
     })
 }
 
@@ -47,7 +45,7 @@ fn too_many_clusters(context: &Context) -> Option<Finding> {
         "If a cluster needs no backups, add the tag {OFF}=off to cloudLabels in its kops spec, and apply that. Or move \
          clusters to another account."
     );
-    Some(Finding::warning(Kind::TooManyClusters, message, next_step))
+    Some(Finding::warning(Cause::TooManyClusters, message, next_step))
 }
 
 /// No check replaces this record, because it might accept an emptied etcd.
@@ -62,5 +60,5 @@ fn accepted_unreadable(context: &Context, cluster: &AuditedCluster) -> Option<Fi
         .command(context.shell.etcd_backup("accept", name))
         .then("Otherwise restore an earlier backup:")
         .command(context.shell.etcd_backup("list", name));
-    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::Unreadable))
+    Some(Finding::critical(Cause::AcceptedUnreadable, message, next_step))
 }

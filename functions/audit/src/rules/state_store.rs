@@ -1,74 +1,38 @@
 //! The rules about kops's state store.
 
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::restore::{Action, Check, Event};
 use etcd_backup_core::shell::ShellCommand;
-use etcd_backup_core::state_store::{BackupStore, COMMAND_WAITS, CREATED, Risk, SPEC};
-use itertools::Itertools;
+use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
+use itertools::{Itertools, chain};
 
-use super::rule::{Open, Rule};
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Keys, Records, Spec, StateStore, Versioning, Volumes};
+use crate::model::key::FindingKey;
+use crate::model::kind::Severity;
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_cluster(Kind::StateStoreUnsafe, &[], nodes_cannot_boot)
-            .or_kind(Kind::NotRestorable)
-            .owning(|key| key.place.is_none() && matches!(key.cause, Some(Cause::Files(_) | Cause::NoBucket)))
-            .cleared_with(&[StateStore, Keys])
-            .hidden_if(|open| open.cluster.deletion().is_some()),
-        Rule::of_cluster(Kind::StateStoreUnsafe, &[Records], keysets_missing)
-            .owning(|key| matches!(key.cause, Some(Cause::Keyset(_))))
-            .cleared_with(&[StateStore, Keys])
-            .hidden_if(is_keyset_unknown),
-        Rule::of_cluster(Kind::StateStoreUnsafe, &[], backups_elsewhere)
-            .owning(|key| key.cause == Some(Cause::BackupsElsewhere))
-            .cleared_with(&[StateStore, Spec]),
-        Rule::of_cluster(Kind::StateStoreUnsafe, &[], backup_stores_unsafe)
-            .owning(|key| key.place.is_some())
-            .cleared_with(&[StateStore, Spec, Volumes])
-            .hidden_if(|open| open.cluster.health.lacks_data() || may_be_applied(open)),
-        Rule::of_cluster(Kind::StateStoreUnsafe, &[Volumes, Records], set_back)
-            .owning(|key| key.cause == Some(Cause::SetBack)),
-        Rule::of_all(Kind::StateStoreUnsafe, &[], bucket_unversioned)
-            .owning(|key| !key.is_critical() && matches!(key.cause, Some(Cause::Bucket(_))))
-            .cleared_with(&[Versioning, StateStore]),
-        Rule::of_cluster(Kind::BackupsStopped, &[Volumes], backups_stopped)
-            .cleared_with(&[StateStore, Spec])
-            .hidden_if(has_no_new_backup)
-            .until_cluster_is_back(),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        to_clusters(context, nodes_cannot_boot),
+        to_clusters(context, keysets_missing),
+        to_clusters(context, backups_elsewhere),
+        to_clusters(context, backup_stores_unsafe),
+        to_clusters(context, set_back),
+        bucket_unversioned(context),
+        to_clusters(context, backups_stopped)
+    ))
 }
-
-/// The advice for these kinds is safe while a file is missing in the state store.
-const SAFE_ADVICE: [Kind; 10] = [
-    Kind::BackupsStopped,
-    Kind::StateStoreUnsafe,
-    Kind::SnapshotMissing,
-    Kind::VolumeNotTargeted,
-    Kind::VolumeWouldBeDeleted,
-    Kind::EtcdWarning,
-    Kind::RetentionWrong,
-    Kind::LockFailed,
-    Kind::SnapshotTagWrong,
-    Kind::VolumeTagWrong,
-];
 
 /// Replaces all advice that isn't known to be safe.
 ///
 /// While a file is missing in the state store, kops, Terraform or new control-plane nodes may empty a healthy etcd.
 /// Test: `nothing_else_may_be_done_while_the_state_store_is_unsafe`.
 pub fn hold_back_advice(context: &Context, finding: &mut Finding) {
-    // A cluster with protokube only gets these files from the upgrade that its warning advises.
-    let advises_upgrade = finding.kind == Kind::NotRestorable && finding.cause == Some(Cause::Protokube);
-    if !SAFE_ADVICE.contains(&finding.kind)
-        && !advises_upgrade
+    if !finding.cause.has_safe_advice()
         && let Some(name) = &finding.cluster
         && let Some(cluster) = context.clusters.get(name)
     {
@@ -89,12 +53,11 @@ fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Find
     let message = problem.text(&cluster.name, context.shell);
     let finding = if cluster.state_store.failure.is_some() {
         // The bucket doesn't exist, so this probably isn't the cluster's state store.
-        Finding::critical(Kind::NotRestorable, message, "").with_shared_cause(Cause::NoBucket)
+        Finding::critical(Cause::NoBucket, message, "")
     } else {
         let audit = context.shell.audit(Some(&cluster.name));
         let next_step = advice!("Replace no control-plane node until that is solved. Then check again:").command(audit);
-        Finding::critical(Kind::StateStoreUnsafe, message, next_step)
-            .with_cause(Cause::Files(<&str>::from(&problem).to_owned()))
+        Finding::critical(Cause::NodesCannotBoot(<&str>::from(&problem).to_owned()), message, next_step)
     };
     Some(finding.obstacle_if(true))
 }
@@ -113,15 +76,10 @@ fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Findin
         advice!("Replace no control-plane node of {} until that is solved. Then check again:", cluster.name)
             .command(context.shell.audit(Some(&cluster.name)))
             .then(may_accept.then(|| context.shell.offer_accept(&cluster.name)));
-    let finding = Finding::critical(Kind::StateStoreUnsafe, missing.text(), next_step);
-    let key = |name| FindingKey::new(finding.kind, finding.severity, Cause::Keyset(name));
-    Some(Finding { events: missing.all().cloned().map(key).collect(), ..finding }.obstacle_if(true))
-}
-
-fn is_keyset_unknown(Open { cluster, key, .. }: &Open) -> bool {
-    let store = &cluster.state_store;
-    store.check_boot().is_err()
-        || matches!(&key.cause, Some(Cause::Keyset(name)) if store.keys.listed().is_some() && !store.keys.show(name))
+    let events =
+        missing.all().map(|name| FindingKey::new(Cause::Keyset(name.clone()), Severity::Critical)).collect_vec();
+    let finding = Finding::critical(events.first()?.cause.clone(), missing.text(), next_step);
+    Some(Finding { events, ..finding }.obstacle_if(true))
 }
 
 fn backups_elsewhere(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -131,7 +89,7 @@ fn backups_elsewhere(context: &Context, cluster: &AuditedCluster) -> Option<Find
         cluster.name
     );
     let next_step = cluster.state_store.backups_elsewhere()?.text(context.shell);
-    Some(Finding::warning(Kind::StateStoreUnsafe, message, next_step).with_cause(Cause::BackupsElsewhere))
+    Some(Finding::warning(Cause::BackupsElsewhere, message, next_step))
 }
 
 fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> {
@@ -141,21 +99,15 @@ fn backup_stores_unsafe(context: &Context, cluster: &AuditedCluster) -> Vec<Find
     }
     let problems = cluster.store_problems(context.now);
     let findings = problems.iter().map(|problem| {
-        let finding = Finding::critical(Kind::StateStoreUnsafe, problem.message(), problem.next_step(context.shell))
+        let cause = match problem.bucket_with_rule() {
+            Some(bucket) => Cause::LifecycleRule(bucket.to_owned()),
+            None => Cause::BackupStoreFiles(problem.cause().to_owned()),
+        };
+        Finding::critical(cause, problem.message(), problem.next_step(context.shell))
             .obstacle_if(problem.risk() == Risk::AnyTime)
-            .of_etcd_cluster(&problem.etcd_cluster);
-        match problem.bucket_with_rule() {
-            Some(bucket) => finding.with_shared_cause(Cause::Bucket(bucket.to_owned())),
-            None => finding.with_cause(Cause::Files(problem.cause().to_owned())),
-        }
+            .of_etcd_cluster(&problem.etcd_cluster)
     });
     findings.collect()
-}
-
-/// Whether a finding is about a command that is gone, and no backup shows yet that etcd-manager hasn't applied it.
-fn may_be_applied(Open { context, cluster, key, .. }: &Open) -> bool {
-    matches!(&key.cause, Some(Cause::Files(cause)) if cause == COMMAND_WAITS)
-        && (cluster.command().is_some() || !context.sources.has_all(&None, &[Records]))
 }
 
 fn set_back(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -175,7 +127,7 @@ fn set_back(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     )
     .command(plan.command(context.shell))
     .then(context.shell.offer_accept(name));
-    Some(Finding::critical(Kind::StateStoreUnsafe, message, next_step).with_cause(Cause::SetBack))
+    Some(Finding::critical(Cause::SetBack, message, next_step))
 }
 
 /// kops makes no backups while etcd has no quorum. If all volumes are attached, nothing else shows that.
@@ -193,18 +145,10 @@ pub fn backups_stopped(context: &Context, cluster: &AuditedCluster) -> Vec<Findi
             .arg(format!("k8s-app=etcd-manager-{etcd_cluster}"))
             .words("| grep backup");
         let next_step = advice!("Read the log of etcd-manager. If kubectl gets no answer, etcd is down:").command(log);
-        let finding = Finding::critical(Kind::BackupsStopped, message, next_step);
-        findings.push(finding.with_cause(Cause::Overdue).of_etcd_cluster(etcd_cluster));
+        let finding = Finding::critical(Cause::BackupsStopped, message, next_step);
+        findings.push(finding.of_etcd_cluster(etcd_cluster));
     }
     findings
-}
-
-/// Whether kops has made no backup since it was found to have stopped.
-fn has_no_new_backup(Open { context, cluster, key, since, .. }: &Open) -> bool {
-    let is_used = |store: &&BackupStore| cluster.health.etcd_clusters().contains(&store.etcd_cluster);
-    let mut own =
-        cluster.state_store.backup_stores.iter().filter(|store| key.is_at(&store.etcd_cluster)).filter(is_used);
-    own.any(|store| store.newest_backup(context.now).is_none_or(|it| it.at + CLOCK_SKEW_MAX * 2 < *since))
 }
 
 /// The backup stores that should get backups. For the others, a finding or a restore explains why they get none.
@@ -226,8 +170,7 @@ fn bucket_unversioned(context: &Context) -> Vec<Finding> {
         let enable = context.shell.s3("s3api put-bucket-versioning").option("--bucket", bucket);
         let next_step =
             advice!("Enable versioning:").command(enable.words("--versioning-configuration Status=Enabled"));
-        let finding =
-            Finding::warning(Kind::StateStoreUnsafe, message, next_step).with_cause(Cause::Bucket(bucket.clone()));
+        let finding = Finding::warning(Cause::Unversioned(bucket.clone()), message, next_step);
         let users = context
             .clusters
             .values()

@@ -6,25 +6,18 @@ use etcd_backup_core::advice::advice;
 use etcd_backup_core::ids::ClusterName;
 use itertools::{Itertools, iproduct};
 
-use super::rule::{EC2, Rule};
+use super::apply::to_clusters;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, described};
 use crate::model::kind::Kind;
-use crate::model::source::Source::{Dlm, Locks, Snapshots, Volumes};
 use crate::track::Context;
 
 /// Nine rolling updates of three nodes leave more snapshots than this. They then cost over twice as much as the backups.
 const EXPIRED_ORPHANS_MAX: usize = 1_000;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_cluster(Kind::RetentionWrong, &[Volumes, Snapshots, Dlm, Locks], snapshots_pile_up)
-            .owning(|key| matches!(key.cause, Some(Cause::Surplus(_)))),
-        Rule::after_others(Kind::RetentionWrong, EC2, orphans_pile_up)
-            .owning(|key| key.cause == Some(Cause::Orphans))
-            .cleared_with(&[Dlm]),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, snapshots_pile_up)
 }
 
 /// A volume has more snapshots past a schedule's retention than the settings keep.
@@ -59,13 +52,13 @@ fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding
         let next_step = advice!("Look in CloudTrail for failed calls of DeleteSnapshot. To see what can be deleted:")
             .command(context.shell.prune(&cluster.name).words("--dry-run"));
         let cause = Cause::Surplus(schedule.kind());
-        findings.push(Finding::warning(Kind::RetentionWrong, message, next_step).of_volume(volume).with_cause(cause));
+        findings.push(Finding::warning(cause, message, next_step).of_volume(volume));
     }
     findings
 }
 
 /// A cluster has many snapshots that only `prune` deletes. `others` are the findings of all other rules.
-fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
+pub fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
     let lost = possibly_lost(others);
     // `prune` refuses a cluster that doesn't run. For a deleted one, it would delete the last backups.
     let running = context.clusters.values().filter(|cluster| cluster.is_running() && !lost.contains(&cluster.name));
@@ -76,13 +69,13 @@ fn orphans_pile_up(context: &Context, others: &[Finding]) -> Vec<Finding> {
              of replaced nodes. They cost money, and count for the Region's quota."
         );
         let next_step = advice!("To see what can be deleted:").command(context.shell.prune(name).words("--dry-run"));
-        Some(Finding::warning(Kind::RetentionWrong, message, next_step).of_cluster(name).with_cause(Cause::Orphans))
+        Some(Finding::warning(Cause::Orphans, message, next_step).of_cluster(name))
     });
     findings.collect()
 }
 
 /// The clusters that may be lost. Their orphaned snapshots are their backups, so they aren't offered for deletion.
 pub fn possibly_lost(findings: &[Finding]) -> BTreeSet<&ClusterName> {
-    let losses = findings.iter().filter(|found| matches!(found.kind, Kind::VolumeMissing | Kind::NotRestorable));
+    let losses = findings.iter().filter(|found| matches!(found.kind(), Kind::VolumeMissing | Kind::NotRestorable));
     losses.flat_map(Finding::all_clusters).collect()
 }

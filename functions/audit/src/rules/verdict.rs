@@ -12,26 +12,17 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::StateStoreError;
 use jiff::Timestamp;
 
-use super::rule::{EC2, Open, Rule};
+use super::apply::to_clusters;
 use crate::facts::cluster::{AuditedCluster, CHECK_VALID_FOR};
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::{Kind, Severity};
-use crate::model::source::Source::{Checks, Keys, Records, Snapshots, StateStore, Volumes};
+use crate::model::source::EC2;
+use crate::model::source::Source::{Checks, Keys, Snapshots, StateStore};
 use crate::rules::locks;
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        // A doubtful backup was read, so it needs no list of snapshots.
-        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Records], |context, cluster| finding(context, cluster, true))
-            .owning(is_of_check),
-        Rule::of_cluster(Kind::NotRestorable, &[Volumes, Snapshots, Records], |context, cluster| {
-            finding(context, cluster, false)
-        })
-        .owning(is_of_check)
-        .hidden_if(lacks_verdict),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    to_clusters(context, finding)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,30 +66,10 @@ fn of_records(context: &Context, cluster: &AuditedCluster) -> (Verdict, Option<F
     }
 }
 
-/// That finding, if it is or isn't about a doubtful backup.
-fn finding(context: &Context, cluster: &AuditedCluster, is_doubtful: bool) -> Option<Finding> {
-    let finding = ((cluster.doubt().is_some() || cluster.loss.is_some()) == is_doubtful)
-        .then(|| of_records(context, cluster).1)??;
-    let is_refused_call = finding.is_cause_shared && finding.severity == Severity::Critical;
-    Some(Finding { yields_to_obstacle: !finding.is_data_loss && !is_refused_call, ..finding })
-}
-
-fn is_of_check(key: &FindingKey) -> bool {
-    use Cause::{BadBackups, Call, Crash, KmsKey, NoCheck, Protokube, Refusal};
-    key.is_data_loss
-        || matches!(
-            key.cause,
-            None | Some(BadBackups(_) | Call(..) | Crash | KmsKey | NoCheck | Protokube | Refusal(_))
-        )
-}
-
-/// A critical finding needs a yes. An obstacle, or another cause, may have taken its place.
-///
-/// A loss of data also needs a restore, or good data that is later than its alert. The backup that showed it may be gone.
-fn lacks_verdict(Open { cluster, key, since, is_restorable, .. }: &Open) -> bool {
-    let back_at = cluster.data.good_at.max(cluster.restored_at()).max(cluster.etcd.restored_at());
-    key.is_data_loss && back_at < Some(*since)
-        || is_restorable.is_none_or(|is_restorable| !is_restorable && key.is_critical())
+/// That finding. A doubtful backup was read, so only the others need the list of snapshots.
+fn finding(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
+    let has_evidence = cluster.doubt().is_some() || cluster.loss.is_some() || context.account.has(Snapshots);
+    has_evidence.then(|| of_records(context, cluster).1)?
 }
 
 fn recent_check<'a>(context: &Context, cluster: &AuditedCluster<'a>) -> Option<&'a Check> {
@@ -177,12 +148,14 @@ fn refused(context: &Context, cluster: &AuditedCluster, check: &Check) -> Findin
         ),
         _ => (check.failure_text(context.shell), check_again(context, cluster)),
     };
-    let finding = Finding::critical(Kind::NotRestorable, found.and("can't be restored:").then(why), next_step)
-        .shown_at(check.began_at);
-    match problem.and_then(Problem::aws_error) {
-        Some(error) => finding.with_shared_cause(Cause::Call(error.operation.clone(), error.code.clone())),
-        None => finding.with_cause(problem.map_or(Cause::KmsKey, |problem| Cause::Refusal(problem.kind()))),
-    }
+    let cause = match problem {
+        Some(problem) if let Some(error) = problem.aws_error() => {
+            Cause::CallRefused(error.operation.clone(), error.code.clone())
+        }
+        Some(problem) => Cause::Refusal(problem.kind()),
+        None => Cause::KmsKey,
+    };
+    Finding::critical(cause, found.and("can't be restored:").then(why), next_step).shown_at(check.began_at)
 }
 
 /// The check was refused, but a restore with `copy` may work.
@@ -193,7 +166,7 @@ fn run_by_protokube(cluster: &AuditedCluster) -> Finding {
         cluster.name
     );
     let next_step = "Upgrade the cluster to etcd-manager. Until then, a restore copies the snapshots unchecked.";
-    Finding::warning(Kind::NotRestorable, message, next_step).with_cause(Cause::Protokube)
+    Finding::warning(Cause::Protokube, message, next_step)
 }
 
 /// Whether the problem only means that no run of DLM was due, or has been completed, since the deployment, the new volumes or the restore.
@@ -227,8 +200,7 @@ fn lost_data(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
 
 /// The finding that a cluster has other data, or may have. After `accept`, the next loss is news at once.
 fn data_loss(context: &Context, cluster: &AuditedCluster, message: Advice, next_step: Advice) -> Finding {
-    let cause = context.accepted_at(&cluster.name).map(Cause::Accepted);
-    Finding { cause, ..Finding::critical(Kind::NotRestorable, message, next_step).data_loss_if(true) }
+    Finding::critical(Cause::DataLoss { accepted_at: context.accepted_at(&cluster.name) }, message, next_step)
 }
 
 fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) -> Option<Finding> {
@@ -239,7 +211,7 @@ fn no_backup_left(context: &Context, cluster: &AuditedCluster, check: &Check) ->
     let message = format!("{name} has no good backup any more. The check of {} still found one.", utc(check.began_at));
     let next_step = advice!("Take snapshots now:").command(context.shell.etcd_backup("backup", name));
     // The next check is refused with the same cause, so the finding isn't sent twice.
-    Some(Finding::critical(Kind::NotRestorable, message, next_step).with_cause(Cause::Refusal(ErrorKind::NoBackup)))
+    Some(Finding::critical(Cause::Refusal(ErrorKind::NoBackup), message, next_step))
 }
 
 /// The check has passed, but only thanks to other backups.
@@ -253,17 +225,14 @@ fn bad_backups(context: &Context, cluster: &AuditedCluster, plan: &Plan) -> Opti
         list(members.iter().map(|one| one.as_ref().map_or("kops".to_owned(), |name| format!("{MAIN}/{name}"))));
     let message =
         format!("The check of {at} could not use the newest backups of {name} from {sources}:\n{}", plan.bad_backups);
-    Some(
-        Finding::warning(Kind::NotRestorable, message, check_again(context, cluster))
-            .with_cause(Cause::BadBackups(members)),
-    )
+    Some(Finding::warning(Cause::BadBackups(members), message, check_again(context, cluster)))
 }
 
 /// AWS has failed temporarily, so the check shows nothing.
 fn inconclusive(context: &Context, cluster: &AuditedCluster, check: &Check) -> Finding {
     let why = check.failure_text(context.shell).unwrap_or_default();
     let message = advice!("The check of {} has failed for {}:", utc(check.began_at), cluster.name).then(why);
-    Finding::warning(Kind::NotRestorable, message, check_now(context, cluster))
+    Finding::warning(Cause::CheckUnknown, message, check_now(context, cluster))
 }
 
 /// An attempt of the check is over, and no check was recorded since it began.
@@ -280,7 +249,7 @@ fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
         utc(began_at),
         cluster.name
     );
-    Some(Finding::warning(Kind::NotRestorable, message, check_now(context, cluster)).with_cause(Cause::Crash))
+    Some(Finding::warning(Cause::CheckCrashed, message, check_now(context, cluster)))
 }
 
 fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
@@ -294,7 +263,7 @@ fn not_checked(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let message = format!("{} has no check of the last two days, although one is due each day.", cluster.name);
     let has_worked = cluster.records.is_some_and(|records| records.daily_run.latest().is_some());
     let finding = if has_worked { Finding::critical } else { Finding::warning };
-    Some(finding(Kind::NotRestorable, message, check_now(context, cluster)).with_shared_cause(Cause::NoCheck))
+    Some(finding(Cause::NoCheck, message, check_now(context, cluster)))
 }
 
 fn check_now(context: &Context, cluster: &AuditedCluster) -> Advice {

@@ -11,33 +11,25 @@ use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
 use itertools::{Itertools, chain};
 
-use super::deadlines::{has_effect, with_effect};
-use super::rule::{EC2, Rule};
+use super::apply::{to_clusters, to_volumes};
+use super::deadlines::with_effect;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::{Finding, described};
-use crate::model::kind::Kind;
-use crate::model::source::Source::{Dlm, Nodes, Volumes};
+use crate::model::source::Source::Dlm;
 use crate::track::Context;
 
-pub fn rules() -> Vec<Rule> {
-    vec![
-        Rule::of_account(Kind::VolumeTagWrong, &[Volumes, Dlm], volume_stops_dlm)
-            .owning(|key| matches!(key.cause, Some(Cause::Tags(_)))),
-        Rule::of_volume(Kind::VolumeNotTargeted, &[Volumes], volume_not_targeted),
-        Rule::of_volume(Kind::VolumeWouldBeDeleted, &[Volumes], volume_would_be_deleted),
-        Rule::of_volume(Kind::VolumeTagWrong, EC2, volume_tag_wrong)
-            .owning(|key| matches!(key.cause, Some(Cause::Tags(_) | Cause::TwoMembers)))
-            .hidden_if(has_effect),
-        Rule::of_volume(Kind::VolumeTagWrong, &[Volumes], too_many_tags),
-        Rule::of_all(Kind::VolumeTagWrong, &[Volumes], root_volumes_with_too_many_tags),
-        Rule::of_cluster(Kind::VolumeTagWrong, &[Volumes], volume_untagged)
-            .owning(|key| key.cause == Some(Cause::EtcdTag))
-            .cleared_with(&[Nodes]),
-        Rule::of_cluster(Kind::VolumeTagWrong, EC2, volume_unexplained)
-            .owning(|key| key.cause.is_none())
-            .until_cluster_is_back(),
-    ]
+pub fn findings(context: &Context) -> Vec<Finding> {
+    Vec::from_iter(chain!(
+        volume_stops_dlm(context),
+        to_volumes(context, volume_not_targeted),
+        to_volumes(context, volume_would_be_deleted),
+        to_volumes(context, volume_tag_wrong),
+        to_volumes(context, too_many_tags),
+        root_volumes_with_too_many_tags(context),
+        to_clusters(context, volume_untagged),
+        to_clusters(context, volume_unexplained)
+    ))
 }
 
 /// The command after which control-plane nodes, kops and DLM don't find a volume any more.
@@ -87,7 +79,7 @@ fn volume_untagged(context: &Context, cluster: &AuditedCluster) -> Vec<Finding> 
         let members = health.members(&key.etcd_cluster).iter().map(|one| &one.key.member).join(",");
         let command = create_tags(context.shell, [&volume.id], &[(tag, format!("{}/{members}", key.member))].into());
         let next_step = advice!("Add the tag again before anybody replaces a control-plane node:").command(command);
-        Some(Finding::critical(Kind::VolumeTagWrong, message, next_step).of_volume(volume).with_cause(Cause::EtcdTag))
+        Some(Finding::critical(Cause::NoEtcdTag, message, next_step).of_volume(volume))
     });
     findings.collect()
 }
@@ -113,7 +105,7 @@ fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Fin
         "If etcd runs on it, add its tags again before anybody replaces a node or runs kops. Its snapshots have them:"
     )
     .command(snapshots.option("--query", "Snapshots[0].Tags"));
-    Some(Finding::critical(Kind::VolumeTagWrong, message, next_step))
+    Some(Finding::critical(Cause::UnknownVolume, message, next_step))
 }
 
 fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding> {
@@ -128,11 +120,7 @@ fn volume_would_be_deleted(context: &Context, volume: &Volume) -> Option<Finding
     );
     let keep = keep_volume(context.shell, attachment);
     let next_step = advice!("Keep the volume:").command(keep);
-    Some(
-        Finding::critical(Kind::VolumeWouldBeDeleted, message, next_step)
-            .with_cause(Cause::Attachment)
-            .obstacle_if(true),
-    )
+    Some(Finding::critical(Cause::DeletedWithNode, message, next_step).obstacle_if(true))
 }
 
 /// Whether a policy should take snapshots of a volume. While DLM can't be read, its snapshots show another policy.
@@ -163,7 +151,7 @@ fn volume_not_targeted(context: &Context, volume: &Volume) -> Option<Finding> {
         None => "Add a tag that all etcd volumes have to the stack's parameter TargetTags.".into(),
     };
     let finding = if context.is_unprepared() { Finding::warning } else { Finding::critical };
-    Some(finding(Kind::VolumeNotTargeted, message, next_step).with_cause(Cause::TargetTag))
+    Some(finding(Cause::NoTargetTag, message, next_step))
 }
 
 /// A target tag that the cluster's other volumes have, or that this one had. kops would remove any other.
@@ -203,11 +191,11 @@ fn volume_tag_wrong(context: &Context, volume: &Volume) -> Option<Finding> {
             described(volume),
             wrong.problem(),
             wrong.next_step(&volume.id, context.shell),
-            Cause::Tags(wrong.values(&volume.tags)),
+            Cause::VolumeTags(wrong.values(&volume.tags)),
         ),
     };
     let message = format!("Control-plane nodes or kops may not find {name}: {problem}.");
-    let finding = Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(cause);
+    let finding = Finding::warning(cause, message, next_step);
     Some(with_effect(finding, context, [volume]))
 }
 
@@ -222,7 +210,7 @@ fn too_many_tags(context: &Context, volume: &Volume) -> Option<Finding> {
         described(volume)
     );
     let next_step = advice!("Remove {} of your own from the volume, or from TagsToAdd.", count(excess, "tag"));
-    Some(Finding::warning(Kind::VolumeTagWrong, message, next_step).with_cause(Cause::TagLimit))
+    Some(Finding::warning(Cause::TagLimit, message, next_step))
 }
 
 /// One finding for each cluster, because each rolling update brings other root volumes with the same tags.
@@ -242,8 +230,7 @@ fn volume_stops_dlm(context: &Context) -> Vec<Finding> {
     let new = if context.settings.is_local() { Finding::warning } else { Finding::critical };
     let finding = |tag: &DuplicateTag| Finding {
         volume_id: tag.volumes.iter().exactly_one().ok().cloned(),
-        ..new(Kind::VolumeTagWrong, tag.problem(), tag.next_step(context.shell))
-            .with_cause(Cause::tag_keys([tag.key.clone()]))
+        ..new(Cause::TagStopsDlm(tag.key.clone()), tag.problem(), tag.next_step(context.shell))
     };
     context.account.duplicate_tags.iter().map(finding).collect()
 }

@@ -6,7 +6,7 @@ use super::*;
 fn clusters_that_could_not_be_restored() {
     let severity = |problem: Problem| {
         let audit = audit_after(|account| check(account).outcome = Err(problem));
-        let kinds: Vec<&str> = audit.findings.iter().map(|finding| finding.kind.into()).collect();
+        let kinds: Vec<&str> = audit.findings.iter().map(|finding| finding.kind().into()).collect();
         format!("{} {}", audit.worst.as_str(), kinds.join(", "))
     };
     let doubtful = Doubtful::new(&plan(NOW).backup);
@@ -80,7 +80,7 @@ fn with_files(lost: &str, files: &[&str]) -> Vec<Finding> {
 fn nothing_else_may_be_done_while_the_state_store_is_unsafe() {
     for lost in ["b", "a,b,c"] {
         let findings = with_files(lost, &["2026-11-22T07:15:00Z-000042/_etcd_backup.meta"]);
-        let kinds: Vec<&str> = findings.iter().map(|finding| finding.kind.into()).collect();
+        let kinds: Vec<&str> = findings.iter().map(|finding| finding.kind().into()).collect();
         assert_eq!(kinds, ["state_store_unsafe", "volume_missing"]);
         assert_eq!(
             findings[1].next_step.to_string(),

@@ -247,7 +247,7 @@ fn backups_of_kops_only_look_fresh_if_they_may_be_good() {
         ([("21T06:45", good), ("22T06:45", cut), ("22T07:15", None)], "etcd_warning", "22T06:30"),
     ] {
         let audit = with_kops(&backups, "", |_| {});
-        let found = audit.findings.iter().map(|one| <&str>::from(one.kind));
+        let found = audit.findings.iter().map(|one| <&str>::from(one.kind()));
         assert_eq!(String::from_iter(found), kinds, "{backups:?}");
         assert_eq!(audit.clusters[0].latest_backup, Some(time(latest)));
     }

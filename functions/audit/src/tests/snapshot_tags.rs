@@ -55,8 +55,8 @@ fn corrected_keys(change: impl FnOnce(&mut Account)) -> String {
 }
 
 fn keys(finding: &Finding) -> String {
-    let Some(Cause::Tags(tags)) = &finding.cause else { panic!("{finding:?}") };
-    Vec::from_iter(tags.iter().map(|(key, _)| key.as_str())).join(" ")
+    let Cause::SnapshotTags(keys) = &finding.cause else { panic!("{finding:?}") };
+    keys.join(" ")
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_command_tags_at_most_1000_snapshots() {
             account.snapshots.push(old);
         }
     });
-    let finding = audit.findings.iter().find(|one| one.kind == kind::Kind::SnapshotTagWrong).unwrap();
+    let finding = audit.findings.iter().find(|one| one.kind() == kind::Kind::SnapshotTagWrong).unwrap();
     assert_eq!(finding.volume_id, Some("vol-main-a".into()));
     assert_eq!(finding.next_step.to_string().matches("snap-").count(), 1_000);
 }

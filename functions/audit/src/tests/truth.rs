@@ -39,7 +39,7 @@ fn audited(has_stack: bool, store: StateStore, change: impl FnOnce(&mut Account)
 fn outline(audit: &Audit) -> String {
     let word = audit.text.split([':', ',']).next().unwrap();
     let restorable = audit.clusters[0].restorable.map_or("unknown", |yes| if yes { "yes" } else { "no" });
-    let kinds = audit.findings.iter().map(|finding| format!(", {}", <&str>::from(finding.kind)));
+    let kinds = audit.findings.iter().map(|finding| format!(", {}", <&str>::from(finding.kind())));
     format!("{word}, {restorable}{}", String::from_iter(kinds))
 }
 
@@ -285,7 +285,7 @@ fn a_cluster_that_was_deleted_days_ago_leaves_no_doubt() {
 #[test]
 fn without_a_cluster_nobody_is_told_to_create_a_policy() {
     let audit = audited(false, StateStore::default(), |account| *account = Account::default());
-    assert_eq!(Vec::from_iter(audit.findings.iter().map(|one| <&str>::from(one.kind))), ["cluster_missing"]);
+    assert_eq!(Vec::from_iter(audit.findings.iter().map(|one| <&str>::from(one.kind()))), ["cluster_missing"]);
 }
 
 /// A rule may leave its finding to another one, but that one must then exist, and be as severe.

@@ -15,7 +15,8 @@ use jiff::Timestamp;
 
 use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
-use crate::model::cause::{Cause, FindingKey};
+use crate::model::cause::Cause;
+use crate::model::key::FindingKey;
 use crate::model::source::Source::{Deletions, Dlm};
 
 /// What an audit knows of a schedule, beside its book.
@@ -109,7 +110,7 @@ fn reported_outages(facts: &Facts, cluster: &AuditedCluster, kind: ScheduleKind)
     let stored = memory.of(&Some(cluster.name.clone()));
     let sent = chain!(&stored.history.sent, &memory.of(&None).history.sent);
     // The warning about hourly runs gets no RESOLVED, which would name a missed daily one.
-    let is_about_schedule = |key: &FindingKey| kind == ScheduleKind::Hourly || key.cause != Some(Cause::HourlyRuns);
+    let is_about_schedule = |key: &FindingKey| kind == ScheduleKind::Hourly || key.cause != Cause::HourlyRunsStopped;
     let told = sent.filter(|sent| sent.key.says_snapshots_stopped() && is_about_schedule(&sent.key)).collect_vec();
     let outages = stored.deadlines.iter().filter_map(|(member, deadline)| {
         if !told.iter().any(|sent| sent.key.is_at(member) && Some(sent.since) > deadline.last)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::memory::history::{AUDITED_EVERY, End};
 use crate::memory::journal::{Entry, IncidentEntry, Presence, RestoreEntry, RunResult, Trial, day_of, was_open_on};
-use crate::model::cause::FindingKey;
+use crate::model::key::FindingKey;
 use crate::model::kind::Kind;
 
 /// Without a record, all that is optional is `None`.
