@@ -13,14 +13,15 @@ use etcd_backup_aws::{Aws, log, profile, sts};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::backup::Accepted;
 use etcd_backup_core::error::{AwsError, Cause, ErrorKind};
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, Status};
+use etcd_backup_core::response::{BackupList, ListedBackup, StackRecord, StackRecords, Status};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::S3Prefix;
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -154,7 +155,7 @@ impl<'a> Client<'a> {
             {
                 restore::copy_accepted(aws, self.settings().await?, cluster, &accepted).await?;
             }
-            if let Ok(Some(keysets)) = list.record("keysets") {
+            if let Ok(Some(keysets)) = list.record(|it| &it.keysets) {
                 restore::copy_keysets(aws, self.settings().await?, cluster, &keysets).await?;
             }
         }
@@ -222,7 +223,7 @@ impl<'a> Client<'a> {
     }
 
     pub fn accepted_in(&self, list: &StackList) -> Option<Accepted> {
-        list.record("accepted").unwrap_or_else(|why| {
+        list.record(|it| &it.accepted).unwrap_or_else(|why| {
             self.ui.warning(&format!("A loss of more than 7 days ago may go unseen without the stack's record: {why}"));
             None
         })
@@ -231,8 +232,10 @@ impl<'a> Client<'a> {
     pub async fn list_in_stack(&self, cluster: &ClusterName) -> StackList {
         let list = json!(Event::new(Action::List, cluster));
         StackList(match timeout(ANSWERED_WITHIN, self.invoke(Function::Restore, &list)).await {
-            Ok(Ok(list)) => Ok(list.unwrap_or_default()),
-            Ok(Err(failure)) if failure.is(ErrorKind::ClusterNotFound) => Ok(Value::Null),
+            Ok(Ok(list)) => list.map_or(Ok(StackRecords::default()), |list| {
+                StackRecords::deserialize(list).map_err(|_| "It has another version than this command.".into())
+            }),
+            Ok(Err(failure)) if failure.is(ErrorKind::ClusterNotFound) => Ok(StackRecords::default()),
             Ok(Err(failure)) => Err(failure.message.beginning()),
             Err(_) => Err("It hasn't answered.".into()),
         })
@@ -388,7 +391,7 @@ impl<'a> Client<'a> {
 }
 
 /// The stack's response to `list`. It has the records that the command needs, which can't read the stack's table.
-pub struct StackList(Result<Value, Advice>);
+pub struct StackList(Result<StackRecords, Advice>);
 
 impl StackList {
     pub fn has_answered(&self) -> bool {
@@ -396,11 +399,11 @@ impl StackList {
     }
 
     /// The record in a field. `None` if there is no stack, or if it has no such record.
-    pub fn record<T: DeserializeOwned>(&self, field: &str) -> Result<Option<T>, Advice> {
-        let Some(json) = self.0.as_ref().map_err(Advice::clone)?[field].as_str() else { return Ok(None) };
-        let record: Result<T, String> =
-            serde_json::from_str(json).map_err(|_| "It has another version than this command.")?;
-        Ok(Some(record?))
+    pub fn record<T: Serialize + DeserializeOwned>(
+        &self,
+        field: fn(&StackRecords) -> &Option<StackRecord<T>>,
+    ) -> Result<Option<T>, Advice> {
+        Ok(field(self.0.as_ref().map_err(Advice::clone)?).as_ref().map(StackRecord::read).transpose()?)
     }
 }
 

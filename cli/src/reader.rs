@@ -13,7 +13,7 @@ use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupWarnin
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{duration, sanitize, short_list, with_age};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::ChosenBackup;
+use etcd_backup_core::response::ChosenBackup;
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_kubernetes::key::{PREFIX, other_prefixes};
 use etcd_backup_kubernetes::selection::{Selection, Survey};

@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::NO_KOPS;
-use etcd_backup_core::restore::{Action, Event, Stage, Status};
+use etcd_backup_core::response::Status;
+use etcd_backup_core::restore::Stage;
 use etcd_backup_core::state::StateName;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::{sleep, timeout};

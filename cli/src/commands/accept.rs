@@ -1,7 +1,8 @@
 //! `etcd-backup accept`
 
 use clap::Args;
-use etcd_backup_core::restore::{Acceptance, Action, Event};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::response::Acceptance;
 
 use crate::args::ClusterArgs;
 use crate::client::Client;

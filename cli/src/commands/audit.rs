@@ -5,8 +5,9 @@
 use audit::{Audit, Worst};
 use clap::Args;
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, CheckStatus, ClusterList, Event};
+use etcd_backup_core::response::{CheckStatus, ClusterList};
 use futures::{StreamExt, stream};
 use serde_json::json;
 

@@ -2,8 +2,9 @@
 
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::BackupId;
-use etcd_backup_core::restore::{Action, BackupList, Event, ListedBackup, TakenSnapshot};
+use etcd_backup_core::response::{BackupList, ListedBackup, TakenSnapshot};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 

@@ -1,6 +1,7 @@
 //! `etcd-backup cancel`
 
-use etcd_backup_core::restore::{Action, Stage};
+use etcd_backup_core::event::Action;
+use etcd_backup_core::restore::Stage;
 
 use crate::args::RestoreArgs;
 use crate::client::Client;

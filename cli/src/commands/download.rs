@@ -11,7 +11,7 @@ use etcd_backup_backups::file::write_snapshot;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::duration;
-use etcd_backup_core::restore::ChosenBackup;
+use etcd_backup_core::response::ChosenBackup;
 use etcd_backup_core::shell::ShellCommand;
 use indicatif::HumanBytes;
 use jiff::{SignedDuration, Timestamp};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use etcd_backup_core::restore::{Action, Event};
+use etcd_backup_core::event::{Action, Event};
 
 use crate::args::{ClusterArgs, absolute_path};
 use crate::client::Client;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use etcd_backup_backups::kubernetes_version;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{count, sanitize, with_age};
-use etcd_backup_core::restore::ChosenBackup;
+use etcd_backup_core::response::ChosenBackup;
 use etcd_backup_kubernetes::contents::Contents;
 use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::object::{self, Unreadable, missing_fields_note};

@@ -101,7 +101,7 @@ fn changes_in(
         let Some(change) = Key::parse(stored.key).and_then(|key| filter.change(&key, old, new)) else {
             return Ok(());
         };
-        let [old, new] = [old, new].map(|side| side.map(Stamps::of).unwrap_or_default());
+        let [old, new] = [old, new].map(|side| side.map_or_default(Stamps::of));
         // Between two backups, several programs may have changed an object.
         let by = new.manager_since(&old).filter(|_| change.change != Verb::Deleted && stored.revision.is_some());
         let origin = Some(ChangeOrigin { when: stored.when, revision: stored.revision, by });

@@ -1,8 +1,9 @@
 //! `etcd-backup list`
 
 use clap::Args;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, BackupList, ClusterList, Event, ListedBackup};
+use etcd_backup_core::response::{BackupList, ClusterList, ListedBackup};
 use serde_json::json;
 
 use crate::args::cluster_name;

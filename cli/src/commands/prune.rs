@@ -9,12 +9,13 @@ use etcd_backup_aws::ec2;
 use etcd_backup_backups::prune::{self, Item, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::backup::{Accepted, Backup, BackupError, Selector};
+use etcd_backup_core::backup::{Accepted, Backup, BackupError, Selector, Verification};
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::error::{AwsError, ErrorKind};
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::{count, short_list, utc};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, Event, Status};
+use etcd_backup_core::response::Status;
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::{Keys, ListedKeys};
@@ -147,11 +148,11 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
     let of_stack = client.list_in_stack(cluster).await;
     // `--local` works without the stack, but doesn't overrule it.
     let counts = of_stack.has_answered() || !shell.is_local;
-    catalog.backups.accepted = match of_stack.record::<Accepted>("accepted") {
+    catalog.backups.accepted = match of_stack.record(|it| &it.accepted) {
         Err(_) if counts => Some(Accepted::unreadable()),
         _ => client.accepted_in(&of_stack).or(catalog.backups.accepted),
     };
-    let promised = match of_stack.record("promised") {
+    let promised = match of_stack.record(|it| &it.promised) {
         Err(why) if request.keeps_promises() && counts => {
             let message =
                 advice!("Nothing of {cluster} is deleted, because the stack can't say which snapshots must stay:");
@@ -160,11 +161,15 @@ async fn make_plan(request: &Request, arguments: &Arguments, client: &Client<'_>
         promised => promised.ok().flatten().unwrap_or_default(),
     };
     if shell.state.is_none() {
-        catalog.state_store.keys = match of_stack.record("keys_written_at") {
+        catalog.state_store.keys = match of_stack.record(|it| &it.keys_written_at) {
             Ok(Some(written_at)) => Keys::Listed(ListedKeys { written_at, ..ListedKeys::default() }),
             Err(why) if counts => Keys::Unlisted(AwsError::permanent("asking the stack for the keys", why.to_string())),
             _ => Keys::NoStateStore,
         };
+    }
+    // The chosen backup is still read here, because the deletions rely on it.
+    for (id, metadata) in of_stack.record(|it| &it.newest).ok().flatten().unwrap_or_default() {
+        catalog.backups.known.entry(id).or_insert(Verification::Good(metadata));
     }
     let leftovers = Leftovers::read(&catalog, &etcd_backup_aws::locks::all(&client.aws).await?).await?;
     let chosen = if request.is_deleted {

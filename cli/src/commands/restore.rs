@@ -3,9 +3,11 @@
 use clap::Args;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::{utc, with_age};
 use etcd_backup_core::ids::{BackupId, ClusterName, RestoreId};
-use etcd_backup_core::restore::{Action, Event, Problem, Stage, Status, Warning};
+use etcd_backup_core::response::Status;
+use etcd_backup_core::restore::{Problem, Stage, Warning};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use jiff::Timestamp;
 use serde_json::json;

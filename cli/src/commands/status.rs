@@ -2,7 +2,8 @@
 
 use clap::Args;
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::restore::{Action, Event, Problem, Stage};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::restore::{Problem, Stage};
 use serde_json::json;
 
 use crate::args::RestoreArgs;

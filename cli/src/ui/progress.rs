@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use etcd_backup_aws::Aws;
 use etcd_backup_core::format::sanitize;
-use etcd_backup_core::restore::{Progress, Stage, Status};
+use etcd_backup_core::response::{Progress, Status};
+use etcd_backup_core::restore::Stage;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use tokio::time::timeout;

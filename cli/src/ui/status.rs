@@ -1,6 +1,6 @@
 //! Shows a plan or a restore.
 
-use etcd_backup_core::restore::Status;
+use etcd_backup_core::response::Status;
 
 use super::output::print_text;
 use super::text::{heading, safe};

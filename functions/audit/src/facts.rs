@@ -5,9 +5,8 @@ mod data;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use etcd_backup_aws::dlm::{self, Orphan};
 use etcd_backup_core::cluster::{ResourceTags, Snapshot, Volume};
-use etcd_backup_core::dlm::SnapshotSchedule;
+use etcd_backup_core::dlm::{Orphan, SnapshotSchedule, duplicate_keys};
 use etcd_backup_core::ids::{ClusterName, MemberKey, SnapshotId, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -137,7 +136,7 @@ impl<'a> Facts<'a> {
     /// Whether DLM should take snapshots of a volume. If not, `policy_missing` or a finding about tags says why.
     pub fn is_served(&self, volume: &Volume) -> bool {
         match self.account.other_policy_of(volume) {
-            Some(other) => dlm::duplicate_keys(&other.details, &volume.tags).is_empty(),
+            Some(other) => duplicate_keys(&other.details, &volume.tags).is_empty(),
             None => !self.is_dlm_stopped && self.settings.targets(&volume.tags),
         }
     }

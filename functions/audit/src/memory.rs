@@ -8,15 +8,14 @@ pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use etcd_backup_core::ledger::Ledger;
-use etcd_backup_core::restore::Record;
+use etcd_backup_core::record::Record;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::memory::deadline::Deadline;
-use crate::memory::history::History;
-use crate::memory::history::Past;
+use crate::memory::history::{History, Past};
 use crate::memory::source::KnownSource;
 use crate::model::Subject;
 
@@ -92,6 +91,6 @@ impl Memory {
 
     /// Whether an audit has recorded the ledger of a cluster.
     pub fn has_ledger(&self, subject: &Subject) -> bool {
-        self.stored.get(subject).is_some_and(|(notes, _)| !notes.ledger.books.is_empty())
+        self.stored.get(subject).is_some_and(|(notes, _)| !notes.ledger.logs.is_empty())
     }
 }

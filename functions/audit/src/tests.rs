@@ -18,19 +18,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_aws::dlm::{MANAGED_BY, Policies, Policy};
 use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, Doubtful, Fault, Source, Verification};
 use etcd_backup_core::cluster::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
 use etcd_backup_core::cluster::{Attachment, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, MANAGED_BY, Policies, Policy, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::{Action, Event as RestoreEvent};
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::lock::{Lock, LockMode};
-use etcd_backup_core::restore::{
-    Action, Check, DailyRun, Event as RestoreEvent, Job, Obstacle, Plan, Problem, Restore, Stage, Warning,
-};
+use etcd_backup_core::restore::{Check, Obstacle, Plan, Problem, Restore, Stage, Warning};
+use etcd_backup_core::schedule::{DailyRun, Job};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec, StateStore};
 use etcd_backup_records::Remembered;

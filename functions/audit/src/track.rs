@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use etcd_backup_core::ledger::Ledger;
 
 use self::ledger::ScheduleRuns;
 use self::sources::Sources;

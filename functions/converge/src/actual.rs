@@ -1,9 +1,9 @@
 //! Reads the resources as they are in AWS.
 
-use etcd_backup_aws::Aws;
-use etcd_backup_aws::dlm::{self, Policy};
 use etcd_backup_aws::iam::{self, Role};
+use etcd_backup_aws::{Aws, dlm};
 use etcd_backup_core::cluster::tags;
+use etcd_backup_core::dlm::{Policy, pairs};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::settings::Settings;
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub async fn read(aws: &Aws, settings: &Settings, iam_policy_arn: &str) -> Resul
 /// Whether a policy has a target tag that etcd volumes have.
 pub fn is_for_etcd(settings: &Settings, policy: &Policy) -> bool {
     let keys = [tags::CLUSTER, tags::ROLE_MASTER, tags::ROLE_CONTROL_PLANE];
-    dlm::pairs(policy.details.target_tags()).iter().any(|tag| {
+    pairs(policy.details.target_tags()).iter().any(|tag| {
         settings.target_tags.contains(tag)
             || keys.contains(&tag.0.as_str())
             || tag.0.starts_with(tags::ETCD)

@@ -1,13 +1,12 @@
 //! The alerts that the function sends: if a schedule or DLM invoked it, and if a person has agreed to a change.
 
-use etcd_backup_aws::Aws;
-use etcd_backup_aws::dlm::{self, ENABLED, ERROR, Policy};
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{Alert, Matter, Urgency};
+use etcd_backup_aws::{Aws, dlm};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::dlm::runs::NEXT_RUN_WITHIN;
+use etcd_backup_core::dlm::{DuplicateTag, ENABLED, ERROR, Policy};
 use etcd_backup_core::format::reported;
-use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Outbox;
 use jiff::tz::TimeZone;

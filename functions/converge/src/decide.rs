@@ -5,8 +5,9 @@
 //!
 //! `shared/aws/src/dlm/consent.rs` says what shortens a retention, because the audit reports that, too.
 
-use etcd_backup_aws::dlm::{self, ENABLED};
+use etcd_backup_aws::dlm;
 use etcd_backup_core::advice::advice;
+use etcd_backup_core::dlm::ENABLED;
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::settings::Settings;
 use serde::{Deserialize, Serialize};

@@ -4,8 +4,9 @@ use aws_sdk_dlm::types::{
     CreateRule, IntervalUnitValues, PolicyDetails, ResourceTypeValues, RetainRule, RetentionIntervalUnitValues,
     Schedule, Tag,
 };
-use etcd_backup_aws::dlm::{may_shorten_retention, our_schedule, pairs};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULES_MAX, SnapshotSchedule, TIME_FORMAT};
+use etcd_backup_core::dlm::{
+    HOURLY_SCHEDULE_NAME, SCHEDULES_MAX, SnapshotSchedule, TIME_FORMAT, may_shorten_retention, our_schedule, pairs,
+};
 use etcd_backup_core::lock::LockMode;
 use etcd_backup_core::settings::Settings;
 use serde_json::{Value, json};
@@ -130,7 +131,7 @@ fn boundary(
 
 /// Whether an IAM policy allows an action by its name, and without any limit.
 fn allows(document: Option<&Value>, action: &str) -> bool {
-    let statements = document.map(|document| listed(&document["Statement"])).unwrap_or_default();
+    let statements = document.map_or_default(|document| listed(&document["Statement"]));
     statements.iter().all(|statement| statement["Effect"] == "Allow")
         && statements.iter().any(|statement| {
             listed(&statement["Action"]).contains(&json!(action))

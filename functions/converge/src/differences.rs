@@ -3,8 +3,9 @@
 use std::fmt;
 
 use aws_sdk_dlm::types::Tag;
-use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy, our_schedule, pairs};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use etcd_backup_core::dlm::{
+    DLM_POLICY_DESCRIPTION, ENABLED, HOURLY_SCHEDULE_NAME, MANAGED_BY, Policy, SCHEDULE_NAME, our_schedule, pairs,
+};
 use etcd_backup_core::format::{list, sanitize};
 use etcd_backup_core::settings::Settings;
 use serde::{Deserialize, Serialize};

@@ -17,12 +17,11 @@ mod tests;
 
 use decide::{Action, Event};
 use desired::{Desired, IAM_POLICY_NAME, iam_policy_arn};
-use etcd_backup_aws::dlm::{self, ERROR, Policy, Stop};
 use etcd_backup_aws::function::{Invocation, is_from_aws};
-use etcd_backup_aws::{Aws, ec2};
+use etcd_backup_aws::{Aws, dlm, ec2};
 use etcd_backup_core::bail;
 use etcd_backup_core::cluster::Volume;
-use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::dlm::{DuplicateTag, ERROR, Policy, Stop, duplicate_tags, target_keys, targets};
 use etcd_backup_core::error::{Error, read_event};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
@@ -117,14 +116,14 @@ fn stop_to_record(policy: &Policy, invocation: &Invocation) -> Option<Stop> {
 ///
 /// The policy is written all the same, so that snapshots begin as soon as the tag is gone.
 async fn check_volumes(aws: &Aws, desired: &mut Desired, shell: &Shell) -> Vec<DuplicateTag> {
-    let volumes = ec2::volumes(aws, ec2::has_tag_key(dlm::target_keys(&desired.details))).await;
-    let is_target = |volume: &&Volume| dlm::targets(&desired.details, &volume.tags);
+    let volumes = ec2::volumes(aws, ec2::has_tag_key(target_keys(&desired.details))).await;
+    let is_target = |volume: &&Volume| targets(&desired.details, &volume.tags);
     desired.volume_count = volumes.as_ref().ok().map(|volumes| volumes.iter().filter(is_target).count());
     let volumes = volumes.unwrap_or_else(|error| {
         desired.warnings.push(format!("The tags of the volumes were not checked, because {error}"));
         Vec::new()
     });
-    let found = dlm::duplicate_tags(&desired.details, &volumes);
+    let found = duplicate_tags(&desired.details, &volumes);
     desired.warnings.extend(found.iter().map(|tag| format!("{} {}", tag.problem(), tag.next_step(shell))));
     found
 }

@@ -1,9 +1,8 @@
 //! The response to an invocation.
 
 use aws_sdk_dlm::types::Schedule;
-use etcd_backup_aws::dlm::{Destination, ERROR, Policy, pairs};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, keep_or_adopt};
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, Destination, ERROR, Policy, keep_or_adopt, pairs};
 use etcd_backup_core::format::{count, sanitize};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LONG_LOCK_DAYS, LockMode};
 use etcd_backup_core::shell::{Shell, ShellCommand};
@@ -81,7 +80,7 @@ impl Response {
         for change in &changes {
             text += &format!("\n{change}");
         }
-        let summary = policy_id.as_ref().filter(|_| !has_drifted).map(|id| summary(id, &desired)).unwrap_or_default();
+        let summary = policy_id.as_ref().filter(|_| !has_drifted).map_or_default(|id| summary(id, &desired));
         if !summary.is_empty() {
             text += &format!("\n\n{summary}");
         }

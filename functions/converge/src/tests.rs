@@ -1,9 +1,8 @@
 //! Each test starts with correct resources, changes one thing, and compares the plan of `converge`.
 
 use aws_sdk_dlm::types::{CreateRule, CrossRegionCopyRule, Parameters, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_aws::dlm::{ENABLED, MANAGED_BY, Policy};
 use etcd_backup_aws::iam::Role;
-use etcd_backup_core::dlm::DLM_POLICY_DESCRIPTION;
+use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, ENABLED, MANAGED_BY, Policy};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use jiff::Timestamp;

@@ -11,9 +11,11 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::cluster::tags::RESTORE_MEMBER;
 use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::{Error, ErrorKind};
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::{reported, sanitize, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MAIN};
-use etcd_backup_core::restore::{AcceptOutcome, Acceptance, Action, Event, Keysets, Problem};
+use etcd_backup_core::response::{AcceptOutcome, Acceptance};
+use etcd_backup_core::restore::{Keysets, Problem};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::MissingKeysets;
@@ -316,7 +318,7 @@ async fn describe(
 ) -> String {
     let (cluster, backups) = (&catalog.cluster, &catalog.backups);
     let row = |at: Timestamp, data: Option<&BackupMetadata>| {
-        format!("{}  {}", utc(at), data.map(|data| data.contents(at)).unwrap_or_default())
+        format!("{}  {}", utc(at), data.map_or_default(|data| data.contents(at)))
     };
     let earlier = match (&doubtful.earlier, before) {
         (Some(backup), _) => row(backup.at, backups.metadata(backup)),

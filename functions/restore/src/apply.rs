@@ -17,8 +17,10 @@ use std::time::Duration;
 use etcd_backup_aws::ec2;
 use etcd_backup_backups::{Catalog, OpenBackup, state_store};
 use etcd_backup_core::cluster::{Snapshot, Volume, by_member};
+use etcd_backup_core::event::Action;
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Action, CancelReason, Outdated, Plan, Problem, Record, Restore};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{CancelReason, Outdated, Plan, Problem, Restore};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 

@@ -7,20 +7,20 @@ use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER, Verification, state_store_note};
-use etcd_backup_core::cluster::tags::INSTANCE_GROUP;
-use etcd_backup_core::cluster::tags::{ETCD, Tags};
+use etcd_backup_core::cluster::tags::{ETCD, INSTANCE_GROUP, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::count;
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::Locks;
-use etcd_backup_core::restore::{Action, BackupList, ClusterList, Event, ListedBackup, Problem, TakenSnapshot};
+use etcd_backup_core::response::{BackupList, ClusterList, ListedBackup, StackRecord, StackRecords, TakenSnapshot};
+use etcd_backup_core::restore::Problem;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::ClusterState;
 use futures::future::{join_all, try_join};
 use itertools::Itertools;
 use jiff::Timestamp;
-use serde_json::json;
 
 use crate::context::Context;
 use crate::{keysets, schedule, tags};
@@ -90,27 +90,29 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
             lines(backups, &locks, event.all),
             gaps('\n'),
             plan.command(context.shell),
-            text.map(|text| format!("\n{text}")).unwrap_or_default()
+            text.map_or_default(|text| format!("\n{text}"))
         ),
     };
     let newest = backups.all.iter().take(LISTED_MAX);
     let accepted = match &catalog.records_failure {
         Some(failure) => Some(Err(failure.to_string())),
         None if backups.is_accepted_unreadable() => Some(Err("its record can't be read".to_owned())),
-        None => backups.accepted.as_ref().map(Ok),
+        None => backups.accepted.clone().map(Ok),
     };
-    let promised = ledger.as_ref().map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id).collect_vec());
+    let promised = ledger.map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id.clone()).collect());
     let keysets = of_keysets.map(|(stored, restores)| keysets::expected(stored, &restores, &catalog));
-    Ok(BackupList {
-        action: Action::List,
-        cluster: cluster.clone(),
-        backups: newest.map(|backup| listed(backup, backups, &locks)).collect(),
-        accepted: accepted.map(|accepted| json!(accepted).to_string()),
-        promised: Some(json!(promised.map_err(ToString::to_string)).to_string()),
-        keys_written_at: Some(json!(catalog.state_store.keys.written_at().map_err(ToString::to_string)).to_string()),
-        keysets: Some(json!(keysets.map_err(|error| error.to_string())).to_string()),
-        text,
-    })
+    let of_members = backups.good().unique_by(|(backup, _)| &backup.member);
+    let records = StackRecords {
+        accepted: accepted.map(StackRecord::new),
+        promised: Some(StackRecord::new(promised)),
+        keysets: Some(StackRecord::new(keysets)),
+        keys_written_at: Some(StackRecord::new(catalog.state_store.keys.written_at())),
+        newest: Some(StackRecord::new(Ok::<_, String>(
+            of_members.map(|(one, data)| (one.id.clone(), data.clone())).collect(),
+        ))),
+    };
+    let backups = newest.map(|backup| listed(backup, backups, &locks)).collect();
+    Ok(BackupList { action: Action::List, cluster: cluster.clone(), backups, records, text })
 }
 
 fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {
@@ -287,16 +289,7 @@ pub async fn take(context: Context<'_>, cluster: &ClusterName) -> Result<BackupL
         .then("To see what a restore would do:")
         .command(context.shell.plan(cluster))
         .into();
-    Ok(BackupList {
-        action: Action::Backup,
-        cluster: cluster.clone(),
-        backups,
-        accepted: None,
-        promised: None,
-        keysets: None,
-        keys_written_at: None,
-        text,
-    })
+    Ok(BackupList { action: Action::Backup, cluster: cluster.clone(), backups, records: StackRecords::default(), text })
 }
 
 /// The volumes that have data of a member, each with the tags for its snapshot.

@@ -5,17 +5,17 @@
 
 use std::collections::HashSet;
 
-use etcd_backup_aws::dlm::Policy;
 use etcd_backup_aws::ec2;
 use etcd_backup_backups::prune::{self, Leftovers, PruneReason, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::backup::BackupError;
 use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME, OURS};
 use etcd_backup_core::cluster::{Cluster, Snapshot};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, Policy, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, Event, Keysets, Problem};
+use etcd_backup_core::restore::{Keysets, Problem};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state_store::StateStoreError;
@@ -148,8 +148,7 @@ fn expired_roots<'a>(
     let expired = policies.orphans(snapshots, |_| None).into_iter().filter(|(one, orphan)| {
         // Somebody may have lowered the policy's retention, or converge hasn't raised it yet.
         let wanted = settings.schedules().find(|schedule| schedule.has_taken(one));
-        let retention =
-            wanted.map(|wanted| wanted.interval() * wanted.retain_count).unwrap_or_default().max(orphan.retention);
+        let retention = wanted.map_or_default(|wanted| wanted.interval() * wanted.retain_count).max(orphan.retention);
         policies.is_of_present_policy(one)
             && matches!(one.schedule(), Some(SCHEDULE_NAME | HOURLY_SCHEDULE_NAME))
             && !spared.contains(&one.volume_id)

@@ -7,7 +7,8 @@ use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER, Tags};
 use etcd_backup_core::cluster::{
     Attachment, ControlPlaneGroup, ControlPlaneNode, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState,
 };
-use etcd_backup_core::restore::{Action, DataToWrite, Drift, Event};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::restore::{DataToWrite, Drift};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{BACKUP, BackupStore, CREATED, S3Prefix, SPEC, Spec};
 use jiff::Timestamp;

@@ -3,7 +3,8 @@
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::cluster::{Cluster, Volume};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Keysets, Plan, Problem, Record, Restore, Warning};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{Keysets, Plan, Problem, Restore, Warning};
 use etcd_backup_core::state_store::{Keys, StateStore, StateStoreError};
 use jiff::Timestamp;
 

@@ -31,12 +31,15 @@ use etcd_backup_aws::{Aws, control_plane, dlm, ec2};
 use etcd_backup_core::backup::{Accepted, check_not_future};
 use etcd_backup_core::bail;
 use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::dlm::pairs;
 use etcd_backup_core::error::Error;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::{ClusterName, RestoreId};
-use etcd_backup_core::restore::{
-    Acceptance, Action, BackupList, CheckStatus, ClusterList, Event, Hold, Keysets, ListedBackup, Outdated, Problem,
-    Record, Restore, Status, TakenSnapshot, Warning,
+use etcd_backup_core::record::Record;
+use etcd_backup_core::response::{
+    Acceptance, BackupList, CheckStatus, ClusterList, ListedBackup, Status, TakenSnapshot,
 };
+use etcd_backup_core::restore::{Hold, Keysets, Outdated, Problem, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::{ClusterState, Uncertainty};
 use etcd_backup_records::Records;
@@ -138,7 +141,7 @@ async fn with_target_tags_of_policy(aws: &Aws, settings: &Settings, action: Acti
         && let Some(policy) = policies.ours.first()
     {
         // Nobody may write or remove the tags of AWS.
-        let tags = dlm::pairs(policy.details.target_tags()).into_iter().filter(|(key, _)| !key.starts_with("aws:"));
+        let tags = pairs(policy.details.target_tags()).into_iter().filter(|(key, _)| !key.starts_with("aws:"));
         settings.target_tags = tags.collect();
     }
     settings

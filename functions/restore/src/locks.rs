@@ -2,22 +2,23 @@
 
 mod decide;
 mod known;
+mod runs;
 
 use etcd_backup_aws::{Aws, dlm, locks};
 use etcd_backup_backups::Catalog;
-use etcd_backup_core::cluster::SnapshotState::Completed;
-use etcd_backup_core::cluster::tags::DLM_POLICY;
-use etcd_backup_core::cluster::{Cluster, Snapshot};
-use etcd_backup_core::dlm::{SCHEDULE_NAME, is_our_schedule};
+use etcd_backup_core::backup::Backups;
+use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::dlm::SCHEDULE_NAME;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId};
+use etcd_backup_core::ids::{ClusterName, SnapshotId};
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, LockMode};
-use etcd_backup_core::restore::{LongLock, Problem};
-use etcd_backup_core::runs::{DUE_AFTER, STARTED_WITHIN};
+use etcd_backup_core::restore::Problem;
+use etcd_backup_core::schedule::LongLock;
 use jiff::{SignedDuration, Timestamp};
 
 use self::decide::{LockStep, Lockable};
 pub use self::known::KnownLocks;
+use self::runs::OwnRuns;
 use crate::context::Context;
 
 /// A person has this long to accept a deletion, so that a cluster that is meant to go gets no lock of 90 days.
@@ -60,56 +61,27 @@ pub async fn lock(
         return Ok(Locked::Done);
     }
     let now = Timestamp::now();
-    if let Some(seen_at) = gone_since {
-        // The schedule may have been disabled while the cluster still ran.
-        let last = catalog.backups.all.iter().find(|backup| !backup.is_from_future(now));
-        let deleted_at = last.map_or(seen_at, |last| last.at.max(seen_at));
-        if now < deleted_at + DELETION_LOCKED_AFTER {
-            return Ok(Locked::TooEarly(deleted_at + DELETION_LOCKED_AFTER));
-        } else if now > deleted_at + DELETION_LOCKED_UNTIL {
-            return Ok(Locked::Done);
-        }
+    if let Some(seen_at) = gone_since
+        && let Some(locked) = outside_time_after_deletion(&catalog.backups, seen_at, now)
+    {
+        return Ok(locked);
     }
-    // DLM never deletes a snapshot that is locked when its retention ends. So a schedule with a shorter retention than
-    // the daily one doesn't count. Test: `test_a_snapshot_that_dlm_deletes_sooner_is_not_locked`.
-    let stays = |one: &&Snapshot| one.schedule().is_some_and(|name| policy.keeps_as_long(name, SCHEDULE_NAME));
-    let timetable = policy.timetable(&context.settings.daily);
-    let schedule = timetable.map_or(context.settings.daily, |timetable| timetable.schedule);
-    let ours = catalog.snapshots.iter().filter(|one| one.tags.get(DLM_POLICY) == Some(&policy.id));
-    let of_schedule = Vec::from_iter(ours.filter(|one| schedule.has_taken(one)).filter(stays));
-    let daily = of_schedule.iter().map(|one| BackupId::Snapshot(one.id.clone())).collect();
-    let timetable = timetable.map(|timetable| timetable.with_snapshots(of_schedule.iter().map(|one| one.started)));
-
-    let latest_run = schedule.latest_run(now - STARTED_WITHIN);
-    let has_left_snapshot =
-        of_schedule.iter().any(|one| one.started >= latest_run && one.may_be_of_main() && one.state == Completed);
-    let is_under_way = !has_left_snapshot && latest_run > schedule.due_run(now);
-    let without_loss =
-        if is_under_way && gone_since.is_none() { Locked::TooEarly(latest_run + DUE_AFTER) } else { Locked::Done };
-    // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
-    let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
-    let by_dlm = catalog.snapshots.iter().filter(|one| one.may_be_of_main() && one.is_usable());
-    let last_by_dlm =
-        by_dlm.clone().filter(|one| one.schedule().is_some_and(is_our_schedule)).map(|one| one.started).max();
-    // Our policy owes no run to volumes that are left to another one.
-    let newest = by_dlm.filter(|one| one.tags.contains_key(DLM_POLICY)).max_by_key(|one| one.started);
     let volumes = Vec::from_iter(Cluster::find(cluster, &catalog.volumes, []).volumes_of_main());
-    let is_untargeted = !volumes.is_empty() && volumes.iter().all(|volume| !policy.targets(&volume.tags));
-    let is_left = is_untargeted && newest.is_some_and(|one| one.tags.get(DLM_POLICY) != Some(&policy.id));
-    let due_run = due_run.filter(|_| !is_left);
+    let runs = OwnRuns::new(policy, &context.settings.daily, &catalog.snapshots, &volumes, now);
+    let without_loss = runs.awaited_until.filter(|_| gone_since.is_none()).map_or(Locked::Done, Locked::TooEarly);
     loop {
         let lockable = Lockable {
             backups: &catalog.backups.without_history(),
-            daily: &daily,
+            daily: &runs.daily,
             retention: policy.retention(SCHEDULE_NAME),
-            snapshot_due_since: gone_since.map(|_| now).or(due_run),
+            snapshot_due_since: gone_since.map(|_| now).or(runs.due_run),
             locks: known.all(aws).await?,
             last_long_lock,
             mode,
             now: Timestamp::now(),
         };
         let long_lock = |snapshot| Locked::Long(LongLock { snapshot, at: Timestamp::now() });
-        let (step, has_lock_for_outage) = (lockable.next_step(), lockable.has_lock_for_outage(last_by_dlm));
+        let (step, has_lock_for_outage) = (lockable.next_step(), lockable.has_lock_for_outage(runs.last_snapshot_at));
         // A person may have locked the snapshot since the listing, and our lock could shorten theirs.
         // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
         if let LockStep::DailyLock { snapshot, .. } | LockStep::LongLock { snapshot, .. } = &step
@@ -140,6 +112,18 @@ pub async fn lock(
             LockStep::NoneGood(snapshots) => return Err(Problem::NothingToLock(snapshots)),
             LockStep::Nothing => return Ok(without_loss),
         }
+    }
+}
+
+/// The outcome for a cluster that was last seen at this time, if it is too early or too late for its long lock.
+fn outside_time_after_deletion(backups: &Backups, seen_at: Timestamp, now: Timestamp) -> Option<Locked> {
+    // The schedule may have been disabled while the cluster still ran.
+    let last = backups.all.iter().find(|backup| !backup.is_from_future(now));
+    let deleted_at = last.map_or(seen_at, |last| last.at.max(seen_at));
+    if now < deleted_at + DELETION_LOCKED_AFTER {
+        Some(Locked::TooEarly(deleted_at + DELETION_LOCKED_AFTER))
+    } else {
+        (now > deleted_at + DELETION_LOCKED_UNTIL).then_some(Locked::Done)
     }
 }
 

@@ -8,7 +8,8 @@ use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::{Volume, has_etcd_tag};
 use etcd_backup_core::format::{short_list, utc};
 use etcd_backup_core::ids::{ClusterName, RestoreId};
-use etcd_backup_core::restore::{IDLE_MAX, Problem, Record, Restore};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{IDLE_MAX, Problem, Restore};
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 

@@ -5,10 +5,10 @@ mod progress;
 mod summary;
 
 use etcd_backup_core::error::ErrorKind;
-use etcd_backup_core::restore::{
-    Action, Check, CheckStatus, ChosenBackup, Event, MemberStatus, Plan, Problem, Record, Restore, Stage, Status,
-    Warning,
-};
+use etcd_backup_core::event::{Action, Event};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::response::{CheckStatus, ChosenBackup, MemberStatus, Status};
+use etcd_backup_core::restore::{Check, Plan, Problem, Restore, Stage, Warning};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;

@@ -146,7 +146,7 @@ fn unused(restore: &Restore) -> Tags {
 /// Test: `test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands`.
 pub fn of_rollback(key: &MemberKey, restore: &Restore, settings: &Settings) -> Tags {
     let new = restore.plan.members[key].new.as_ref();
-    let mut tags = new.map(|new| new.tags.clone()).unwrap_or_default();
+    let mut tags = new.map_or_default(|new| new.tags.clone());
     tags.extend(new.filter(|new| new.rollback_needs_dropped_tags).into_iter().flat_map(|new| new.dropped_tags.clone()));
     tags.retain(|key, _| is_optional(key, settings));
     tags.extend([

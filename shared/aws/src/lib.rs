@@ -100,7 +100,7 @@ impl Aws {
 
     /// The Region. It is empty if none is configured.
     pub fn region(&self) -> String {
-        self.config().region().map(ToString::to_string).unwrap_or_default()
+        self.config().region().map_or_default(ToString::to_string)
     }
 
     /// The same clients, with a count of transferred bytes that begins at 0.

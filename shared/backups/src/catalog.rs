@@ -340,6 +340,8 @@ impl<'a> Catalog<'a> {
                 Verification::Good(metadata)
             }
             Err(OpenError::Data(ReadError::Damaged(reason))) => Verification::Damaged(Reason::Other(sanitize(&reason))),
+            Err(OpenError::Data(ReadError::NoFilesystem)) => Verification::Damaged(Reason::NoFilesystem),
+            Err(OpenError::Data(ReadError::NoEtcdData)) => Verification::Damaged(Reason::NoEtcdData),
             Err(OpenError::Data(ReadError::NoKubernetes)) => Verification::Damaged(Reason::NoKubernetes),
             Err(OpenError::Data(ReadError::Unsupported(reason))) => {
                 Verification::Unreadable(Reason::Other(sanitize(&reason)))

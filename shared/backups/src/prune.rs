@@ -7,11 +7,11 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use etcd_backup_aws::dlm::Policies;
 use etcd_backup_aws::{dlm, ec2};
 use etcd_backup_core::backup::{Backup, BackupError};
 use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::cluster::{Snapshot, Volume};
+use etcd_backup_core::dlm::Policies;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::SnapshotId;
 use etcd_backup_core::lock::Locks;

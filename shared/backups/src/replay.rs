@@ -66,7 +66,10 @@ impl Replay {
                 continue;
             }
             let result = Self::read(aws, base, log).await;
-            if !matches!(result, Err(OpenError::Data(ReadError::Damaged(_)))) {
+            if !matches!(
+                result,
+                Err(OpenError::Data(ReadError::Damaged(_) | ReadError::NoFilesystem | ReadError::NoEtcdData))
+            ) {
                 exhausted.insert(&log.source);
             }
             match result {

@@ -126,7 +126,7 @@ impl From<ShellCommand> for Advice {
 
 impl<T: Into<Self>> From<Option<T>> for Advice {
     fn from(advice: Option<T>) -> Self {
-        advice.map(T::into).unwrap_or_default()
+        advice.map_or_default(T::into)
     }
 }
 

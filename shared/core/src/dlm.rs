@@ -1,9 +1,21 @@
-//! The policy of Data Lifecycle Manager (DLM): its names, its schedules, and what stops it.
+//! The rules about Data Lifecycle Manager (DLM). This file has the names of our policy, its schedules, and what stops it.
+
+mod consent;
+pub mod ledger;
+mod orphan;
+mod policy;
+pub mod runs;
 
 use jiff::SignedDuration;
 use jiff::civil::Time;
 use serde::{Deserialize, Serialize};
 
+pub use self::consent::{AwaitedChange, Destination, may_shorten_retention};
+pub use self::orphan::{LEFTOVERS_KEPT, Orphan};
+pub use self::policy::{
+    ENABLED, ERROR, MANAGED_BY, Policies, Policy, Stop, duplicate_keys, duplicate_tags, is_ours, our_schedule, pairs,
+    target_keys, targets,
+};
 use crate::advice::{Advice, advice};
 use crate::cluster::delete_tags;
 use crate::format::{sanitize, short_list};

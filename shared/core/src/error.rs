@@ -113,9 +113,9 @@ impl From<AwsError> for Error {
 #[error(
     "{operation} failed: {}{}{}{}",
     sanitize(message),
-    code.as_deref().map(|code| format!(" ({code})")).unwrap_or_default(),
-    request_id.as_deref().map(|id| format!(", request ID {id}")).unwrap_or_default(),
-    advice.as_deref().map(|advice| format!("\n{advice}")).unwrap_or_default()
+    code.as_deref().map_or_default(|code| format!(" ({code})")),
+    request_id.as_deref().map_or_default(|id| format!(", request ID {id}")),
+    advice.as_deref().map_or_default(|advice| format!("\n{advice}"))
 )]
 pub struct AwsError {
     /// The IAM action's name, for example `ec2:CreateVolume`.

@@ -1,20 +1,15 @@
 //! A restore: a plan, and how far it has been applied.
 //!
-//! An [`Event`] asks for a [`Plan`]. A [`Restore`] applies one, [`Step`] by step. What people must know is a
-//! [`Warning`] or a [`Problem`], and a [`Status`] has all of it.
+//! An event asks for a [`Plan`]. A [`Restore`] applies one, [`Step`] by step. What people must know is a
+//! [`Warning`] or a [`Problem`].
 
 mod check;
-mod daily_run;
-mod event;
 mod hold;
 mod idle;
-mod jobs;
 mod keysets;
 mod obstacle;
 mod plan;
 mod problem;
-mod record;
-mod response;
 mod step;
 mod warning;
 
@@ -26,26 +21,19 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::check::Check;
-pub use self::daily_run::{Command, DailyRun, LongLock, WEEK};
-pub use self::event::{Action, Event};
 pub use self::hold::Hold;
 pub use self::idle::IdleEnd;
-pub use self::jobs::{Attempts, Failure, Job, Jobs, Outcome};
 pub use self::keysets::Keysets;
 pub use self::obstacle::{Duplicate, Obstacle};
 pub use self::plan::{DataToWrite, Drift, MovedVolume, NewVolume, Plan, Replacement};
 pub use self::problem::{Outdated, Problem};
-pub use self::record::{ENTRIES_MAX, Record, fits};
-pub use self::response::{
-    AcceptOutcome, Acceptance, BackupList, CheckStatus, ChosenBackup, ClusterList, ListedBackup, MemberStatus,
-    Progress, Status, TakenSnapshot,
-};
 pub use self::step::{Leftovers, Stage, Step, Wait};
 pub use self::warning::Warning;
 use crate::backup::{Accepted, Backup};
 use crate::error::AwsError;
 use crate::format::Truncated;
 use crate::ids::{InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
+use crate::record::Record;
 use crate::state::ClusterState;
 
 /// A restore ends after this time without progress. Otherwise it could overwrite a working cluster a month later.

@@ -16,6 +16,10 @@ pub enum ReadError {
     /// The database is intact, but lacks what every Kubernetes cluster has.
     #[error("Kubernetes isn't in the database: it has no namespace kube-system.")]
     NoKubernetes,
+    #[error("The volume is blank: it has no filesystem.")]
+    NoFilesystem,
+    #[error("The volume is blank: its file system has no etcd data.")]
+    NoEtcdData,
     /// The data violates its own format.
     #[error("{0}")]
     Damaged(String),

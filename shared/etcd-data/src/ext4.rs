@@ -105,7 +105,7 @@ fn read_superblock(volume: &Volume) -> Result<Superblock, ReadError> {
     let mut bytes = [0; SUPERBLOCK_BYTES];
     volume.read(SUPERBLOCK_OFFSET, &mut bytes)?;
     if bytes == [0; SUPERBLOCK_BYTES] && is_blank(volume)? {
-        return Err(ReadError::damaged("The volume is blank: it has no filesystem."));
+        return Err(ReadError::NoFilesystem);
     }
     Superblock::parse(&bytes, volume.size_bytes())
 }

@@ -35,7 +35,7 @@ pub struct VolumeInfo {
 ///
 /// # Errors
 ///
-/// [`ReadError::Damaged`] if the volume is blank or has no database, and [`ReadError::Unsupported`] if the volume has
+/// [`ReadError::Damaged`] if the volume has no database, and [`ReadError::Unsupported`] if the volume has
 /// an unknown format, or if it isn't clear which database is the current one.
 pub fn copy_database(volume: &dyn ReadVolume, target: &mut dyn Write) -> Result<VolumeInfo, ReadError> {
     let ext4 = Ext4::open(volume)?;
@@ -83,7 +83,7 @@ fn find_database(ext4: &Ext4, state: Option<&EtcdState>) -> Result<(String, Inod
     match databases.len() {
         1 => Ok(databases.remove(0)),
         0 if ext4.find("/var/etcd")?.is_some() => Err(ReadError::Protokube),
-        0 => Err(ReadError::damaged("The volume is blank: its file system has no etcd data.")),
+        0 => Err(ReadError::NoEtcdData),
         _ => Err(ReadError::unsupported("/state is missing or incomplete, and there are several databases.")),
     }
 }

@@ -88,7 +88,7 @@ impl<'a> Key<'a> {
         let mut built_in = self.built_in().map(|(group, _)| group).filter(|group| *group != "extensions");
         // The kind of a custom resource that can't be read has the group already.
         let group = self.group.or(built_in.next()).filter(|group| !group.is_empty() && !kind.contains('.'));
-        let group = group.map(|group| format!(".{group}")).unwrap_or_default();
+        let group = group.map_or_default(|group| format!(".{group}"));
         format!("{}{group}/{}", kind.to_lowercase(), self.name)
     }
 

@@ -253,7 +253,7 @@ impl<'a, P, E> Related<'a, P, E> {
     /// `Null` if it is missing or can't be decoded.
     fn object(&self, key: &str) -> Result<Value, E> {
         let object = self.position(key).map(self.read).transpose()?.and_then(|stored| decode(&stored).ok());
-        Ok(object.map(|object| object.json).unwrap_or_default())
+        Ok(object.map_or_default(|object| object.json))
     }
 
     /// The Service that belongs to Endpoints.

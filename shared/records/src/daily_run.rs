@@ -1,7 +1,8 @@
 //! Reads the record of a daily run. One without `jobs` has a few fields for each job instead.
 
 use etcd_backup_aws::dynamodb::Item;
-use etcd_backup_core::restore::{DailyRun, Failure, Job, Jobs, Record};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::schedule::{DailyRun, Failure, Job, Jobs};
 use jiff::Timestamp;
 use serde::Deserialize;
 

@@ -7,7 +7,7 @@ use etcd_backup_aws::sns::{self, Alert, Matter};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::Record;
+use etcd_backup_core::record::Record;
 use etcd_backup_core::settings::Settings;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

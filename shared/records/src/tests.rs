@@ -3,7 +3,8 @@
 mod names;
 
 use etcd_backup_core::backup::{NoBackup, Reason};
-use etcd_backup_core::restore::{Job, Warning};
+use etcd_backup_core::restore::Warning;
+use etcd_backup_core::schedule::Job;
 
 use super::*;
 
@@ -54,7 +55,7 @@ fn a_daily_run_without_jobs_keeps_its_work() {
     assert_eq!(Job::ALL.map(|job| read(first).jobs.due_at(job)), [None; 6]);
 
     let run = read(include_str!("../tests/fixtures/daily-flags.json"));
-    let due = Job::ALL.map(|job| run.jobs.due_at(job).map(|at| at.strftime("%R").to_string()).unwrap_or_default());
+    let due = Job::ALL.map(|job| run.jobs.due_at(job).map_or_default(|at| at.strftime("%R").to_string()));
     assert_eq!(due, ["07:00", "07:30", "07:00", "07:59", "", "07:00"]);
     let undone = [Job::Lock, Job::CleanUp].map(|job| run.jobs[job].why_undone());
     assert_eq!((undone, run.deleted_snapshots[0].1), ([Some("denied"), Some("held")], 3));
@@ -128,6 +129,14 @@ fn the_reasons_of_stored_verifications_keep_their_meaning() {
         let other = Reason::Other("The volume is blank.".to_owned());
         let expected = [Verification::Damaged(Reason::NoKubernetes), Verification::Damaged(other)];
         assert_eq!(found, [&expected[..], &[Verification::Unreadable(Reason::Protokube)]].concat());
+    }
+    for stored in
+        ["The volume is blank: it has no filesystem.", "The volume is blank: its file system has no etcd data."]
+    {
+        let reason = Reason::from(stored.to_owned());
+        assert!(
+            reason.is_blank() && reason.to_string() == stored && Reason::from(String::from(reason.clone())) == reason
+        );
     }
     assert_eq!(json!(Verification::Damaged(Reason::NoKubernetes)), json!({"damaged": "no_kubernetes"}));
 }

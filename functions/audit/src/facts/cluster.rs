@@ -9,7 +9,9 @@ use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, SnapshotSta
 use etcd_backup_core::health::{Health, Member, Observation};
 use etcd_backup_core::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::{Lock, Locks};
-use etcd_backup_core::restore::{Check, Command, Problem, Record, Restore, Stage};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{Check, Problem, Restore, Stage};
+use etcd_backup_core::schedule::Command;
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use etcd_backup_core::state_store::{
     BackupStore, BackupStoreProblem, CREATED, CREATED_MISSING, Deletion, Files, MissingKeysets, StateStore,
@@ -101,12 +103,12 @@ pub struct AuditedCluster<'a> {
 impl<'a> AuditedCluster<'a> {
     pub fn new(name: ClusterName, listed: Listed<'a>, account: &'a Account, now: Timestamp) -> Self {
         let records = listed.records;
-        let state_store = account.state_stores.get(&name).map(Cow::Borrowed).unwrap_or_default();
+        let state_store = account.state_stores.get(&name).map_or_default(Cow::Borrowed);
         let control_plane = account.control_planes.get(&name).and_then(|read| read.as_ref().ok());
-        let nodes = control_plane.map(|found| found.nodes.clone()).unwrap_or_default();
+        let nodes = control_plane.map_or_default(|found| found.nodes.clone());
         let attached = control_plane.into_iter().flat_map(|found| &found.volumes);
         let all_volumes = chain!(listed.volumes.clone(), attached).unique_by(|volume| &volume.id).collect_vec();
-        let known = records.map(|records| records.verifications.clone()).unwrap_or_default();
+        let known = records.map_or_default(|records| records.verifications.clone());
         let accepted = records.and_then(|records| records.accepted.clone());
         let mut backups = Backups { known, accepted, ..Backups::of_volumes(&listed.etcd) };
         backups.add(Backup::of_cluster(&listed.etcd, &state_store.backup_stores));
@@ -131,7 +133,7 @@ impl<'a> AuditedCluster<'a> {
         let exists = listed.exists(now) || by_kops.is_some_and(|last| listed.is_recent_trace(last.at, now));
         let is_parked = is_parked(listed.desired_nodes, listed.etcd.volumes_of_main(), &nodes);
         let is_stopped = is_parked && health.only_lacks_nodes();
-        let mut restores = records.map(|records| records.restores.clone()).unwrap_or_default();
+        let mut restores = records.map_or_default(|records| records.restores.clone());
         if restores.is_idle(now)
             && let Some(idle) = restores.entries.last_mut()
         {

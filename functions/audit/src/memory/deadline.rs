@@ -1,6 +1,6 @@
 //! What is stored of the time by which DLM must have taken the next snapshot of a member.
 
-use etcd_backup_core::runs::NEXT_RUN_WITHIN;
+use etcd_backup_core::dlm::runs::NEXT_RUN_WITHIN;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use etcd_backup_core::dlm::ledger::{RetentionRule, RunLog};
+use etcd_backup_core::dlm::runs::Timetable;
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, ScheduleKind, SnapshotSchedule};
-use etcd_backup_core::ledger::{Book, Terms};
-use etcd_backup_core::runs::Timetable;
 use jiff::civil::Time;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
@@ -76,7 +76,7 @@ impl Alerts {
     /// The notes of the subjects that it names, and those of any other cluster.
     pub fn convert(self) -> (BTreeMap<Subject, Notes>, Notes) {
         let mut initial = Notes::default();
-        initial.ledger.books.extend(self.daily.and_then(Daily::book).map(|book| (ScheduleKind::Daily, book)));
+        initial.ledger.logs.extend(self.daily.and_then(Daily::log).map(|log| (ScheduleKind::Daily, log)));
         let mut all = BTreeMap::from([(None, Notes::default())]);
         for key in &self.seen {
             all.entry(key.cluster.clone()).or_insert_with(|| initial.clone()).history.seen.insert(key.convert());
@@ -112,11 +112,11 @@ impl Alerts {
 }
 
 impl Daily {
-    /// An empty book in which the runs since that time are due.
-    fn book(self) -> Option<Book> {
+    /// An empty log in which the runs since that time are due.
+    fn log(self) -> Option<RunLog> {
         let Self { interval_hours, start_time, since, .. } = self;
         let retain_count = self.retention?.as_hours().checked_div(interval_hours.into())?.try_into().ok()?;
         let schedule = SnapshotSchedule { name: SCHEDULE_NAME, interval_hours, start_time, retain_count };
-        Some(Book::new(Terms::of(&schedule), &Timetable::new(schedule, since, since)))
+        Some(RunLog::new(RetentionRule::of(&schedule), &Timetable::new(schedule, since, since)))
     }
 }

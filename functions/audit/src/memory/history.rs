@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use etcd_backup_core::restore::WEEK;
+use etcd_backup_core::schedule::WEEK;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,7 @@
 //!
 //! The audit's records have this type, so no variant or field may be renamed. An alias is the name in format 2.
 
-use etcd_backup_aws::dlm::AwaitedChange;
-use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::dlm::{AwaitedChange, ScheduleKind};
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::state::VolumeFault;
 use jiff::{SignedDuration, Timestamp};

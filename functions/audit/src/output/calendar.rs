@@ -57,9 +57,9 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
     let latest_run = context.daily.latest_run(context.now);
     let count = context.settings.daily.retain_count.max(context.daily.retain_count).min(RUNS_MAX);
     let runs = Vec::from_iter((0..count).map(|back| latest_run - context.daily.interval() * back));
-    let doubts = unchecked::doubts(context, results);
+    let missing = unchecked::missing_evidence(context, results);
     let is_down = |cluster: &AuditedCluster| cluster.health.state().is_down() && !cluster.is_stopped;
-    let is_sure = doubts.is_empty() && !context.clusters.values().any(is_down);
+    let is_sure = missing.is_empty() && !context.clusters.values().any(is_down);
     html! {
         // The second class disables the console's own table styles.
         div.etcdb.cwdb-no-default-styles.dark[is_dark] {
@@ -91,7 +91,7 @@ pub fn html(context: &Context, results: &Results, is_dark: bool) -> String {
                 @if findings.len() > FINDINGS_MAX {
                     li.soft { "… and " (findings.len() - FINDINGS_MAX) " more findings." }
                 }
-                @for doubt in doubts.iter().take(FINDINGS_MAX) { li.soft { (doubt.text) } }
+                @for note in missing.iter().take(FINDINGS_MAX) { li.soft { (note.text) } }
                 @if !findings.is_empty() { li.soft { "To see what to do:" br; code { (context.shell.audit(None)) } } }
             }
         }

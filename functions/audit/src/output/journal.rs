@@ -12,15 +12,15 @@ use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::restore::{Job, Stage};
+use etcd_backup_core::restore::Stage;
+use etcd_backup_core::schedule::Job;
 use itertools::{Itertools, chain};
 use jiff::civil::Date;
 use jiff::{SignedDuration, Timestamp};
 
 pub use self::incidents::Incidents;
 use crate::facts::cluster::AuditedCluster;
-use crate::memory::journal::{DAY, Entry, Page, Presence, RunResult, Trial};
-use crate::memory::journal::{day_of, start_of};
+use crate::memory::journal::{DAY, Entry, Page, Presence, RunResult, Trial, day_of, start_of};
 use crate::model::Subject;
 use crate::model::source::Source::{Groups, Records, Volumes};
 use crate::rules::verdict::Verdict;
@@ -44,7 +44,7 @@ pub fn changes(
         let recorded = own.values().flat_map(|entry| &entry.incidents);
         let all = incidents::update(recorded, incidents.get(&subject), end_of, now);
         let cluster = subject.as_ref().and_then(|name| context.clusters.get(name));
-        let restores = cluster.map(|cluster| restores::of_cluster(context, results, cluster)).unwrap_or_default();
+        let restores = cluster.map_or_default(|cluster| restores::of_cluster(context, results, cluster));
         let restores = restores::update(own.values().flat_map(|entry| &entry.restores), restores, today);
         let last = own.values().last().map(|entry| entry.presence);
         let presence = presence(context, &subject, cluster);
@@ -137,11 +137,11 @@ fn add_run_of_other_policy(runs: &mut BTreeMap<Timestamp, RunResult>, day: Date,
 /// A run is missed if it has missed most members of `main`. A snapshot that is deleted later was still taken.
 fn add_runs(runs: &mut BTreeMap<Timestamp, RunResult>, day: Date, context: &Context, cluster: &AuditedCluster) {
     let (tracked, times) = (context.tracked(cluster), start_of(day)..start_of(day) + DAY);
-    let book = tracked.ledger.books.get(&ScheduleKind::Daily);
-    let in_book = book.into_iter().flat_map(|book| book.runs.range(times.clone()));
+    let log = tracked.ledger.logs.get(&ScheduleKind::Daily);
+    let in_log = log.into_iter().flat_map(|log| log.runs.range(times.clone()));
     let existing = tracked.schedules.get(&ScheduleKind::Daily).into_iter().flat_map(|schedule| &schedule.taken);
     let existing = existing.flat_map(|(member, runs)| runs.range(times.clone()).map(move |at| (*at, member, false)));
-    let recorded = in_book.flat_map(|(at, run)| {
+    let recorded = in_log.flat_map(|(at, run)| {
         let missed = run.missed.iter().map(|member| (*at, member, true));
         missed.chain(run.snapshots.values().map(|member| (*at, member, false)))
     });
@@ -158,7 +158,7 @@ fn add_runs(runs: &mut BTreeMap<Timestamp, RunResult>, day: Date, context: &Cont
     }
     let first = context.daily.next_run(times.start - SignedDuration::from_secs(1));
     for at in successors(Some(first), |at| Some(*at + context.daily.interval())).take_while(|at| times.contains(at)) {
-        let is_judged = book.is_some_and(|book| at <= book.judged_until);
+        let is_judged = log.is_some_and(|log| at <= log.judged_until);
         runs.entry(at).or_insert(if is_judged { RunResult::NotDue } else { RunResult::Awaited });
     }
 }

@@ -117,7 +117,7 @@ fn resolved_alert(
     let items = items.sorted_by_key(|(is_milder, _)| *is_milder).map(|(_, item)| item);
     let subject = titled("RESOLVED:", items.collect(), invocation);
     let lines = incidents.iter().flat_map(|(cluster, incident)| {
-        let place = cluster.as_ref().map(|cluster| format!(" of {cluster}")).unwrap_or_default();
+        let place = cluster.as_ref().map_or_default(|cluster| format!(" of {cluster}"));
         let lost = format!("The record of the alerts{place} was lost. No critical finding is left.");
         let kinds = incident.findings.keys().map(<&str>::from);
         kinds
@@ -143,15 +143,15 @@ fn missed_runs(context: &Context, incidents: &[&(Subject, Incident)]) -> String 
             None => context.clusters.values().collect(),
         };
         for cluster in clusters.into_iter().filter(|_| is_outage) {
-            let Some(book) = context.tracked(cluster).ledger.books.get(&ScheduleKind::Daily) else { continue };
+            let Some(log) = context.tracked(cluster).ledger.logs.get(&ScheduleKind::Daily) else { continue };
             let subjects = [None, Some(cluster.name.clone())];
             let past = subjects.iter().flat_map(|subject| &context.account.memory.of(subject).past_incidents);
             let earlier = past.filter(|past| past.ended_at <= incident.since && past.incident.has_stopped_snapshots());
             let since = earlier.map(|past| past.ended_at).fold(incident.since - MISSED_BEFORE_ALERT, Ord::max);
-            let runs = book.runs.range(since..);
+            let runs = log.runs.range(since..);
             missed.extend(runs.filter(|(_, run)| run.missed.iter().any(MemberKey::is_main)).map(|(at, _)| *at));
-            let is_in_outage = book.outages.values().any(|outage| outage.contains(&latest));
-            awaited = awaited.or((is_in_outage && !book.runs.contains_key(&latest)).then_some(latest));
+            let is_in_outage = log.outages.values().any(|outage| outage.contains(&latest));
+            awaited = awaited.or((is_in_outage && !log.runs.contains_key(&latest)).then_some(latest));
         }
     }
     let times = short_list(missed.iter().copied().map(utc), RUNS_MAX);

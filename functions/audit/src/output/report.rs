@@ -56,7 +56,7 @@ impl Report {
         for (date, mut page) in pages {
             page.values_mut().for_each(|entry| entry.lost_snapshots.retain(|id| counted.insert(id.clone())));
             let of_account = page.remove(&None).inspect(|_| report.audited_days.extend([date]));
-            let of_account = of_account.map(|entry| entry.incidents).unwrap_or_default();
+            let of_account = of_account.map_or_default(|entry| entry.incidents);
             report.account_incidents.extend(of_account.iter().map(ReportedIncident::new));
             let entries = page.into_iter().filter_map(|(name, entry)| Some((name?.to_string(), entry)));
             report.days.extend(entries.map(|(name, entry)| Day::new(date, name, entry, !of_account.is_empty(), now)));

@@ -40,7 +40,7 @@ pub struct Audit {
     pub paragraphs: Vec<Paragraph>,
     /// Whether something that wasn't checked may hide a finding.
     #[serde(skip)]
-    pub(crate) has_doubts: bool,
+    pub(crate) lacks_evidence: bool,
 }
 
 /// What the response has of a [`Finding`].
@@ -120,8 +120,8 @@ pub struct OrphanedSnapshots {
 impl Audit {
     /// It has no text yet.
     pub(crate) fn new(context: &Context, results: &Results) -> Self {
-        let doubts = unchecked::doubts(context, results);
-        let has_doubts = !doubts.is_empty();
+        let missing = unchecked::missing_evidence(context, results);
+        let lacks_evidence = !missing.is_empty();
         let summary = |(name, cluster)| ClusterSummary::new(context, cluster, results.verdicts[name]);
         Self {
             audited_at: context.now,
@@ -134,11 +134,11 @@ impl Audit {
             clusters: context.clusters.iter().map(summary).collect(),
             findings: results.findings.clone(),
             shown_findings: results.findings.iter().cloned().map(ShownFinding::from).collect(),
-            unchecked: doubts.into_iter().chain(unchecked::notes(context)).collect(),
+            unchecked: missing.into_iter().chain(unchecked::notes(context)).collect(),
             orphaned_snapshots: orphaned_snapshots(context, &results.findings),
             text: String::new(),
             paragraphs: Vec::new(),
-            has_doubts,
+            lacks_evidence,
         }
     }
 }

@@ -129,13 +129,12 @@ impl ClusterSummary {
     /// The same without a table: `restorable, checked 2026-11-22 07:00 UTC; newest backup 56 s ago; no drill yet`
     pub fn line(&self, now: Timestamp) -> String {
         let verdict = self.restorable.map_or("unknown", |yes| if yes { "restorable" } else { "NOT restorable" });
-        let checked = self.checked_at.map(|at| format!(", checked {}", utc(at))).unwrap_or_default();
+        let checked = self.checked_at.map_or_default(|at| format!(", checked {}", utc(at)));
         let backup = self.latest_backup.map_or("no backup".to_owned(), |at| format!("newest backup {}", ago(at, now)));
         let drill = self.last_drill.as_ref().map_or("no drill yet".to_owned(), |drill| {
             format!("drill {} {}", if drill.seconds.is_some() { "passed" } else { "failed" }, ago(drill.at, now))
         });
-        let lock =
-            self.locked_until.map(|until| format!("; a snapshot is locked until {}", utc(until))).unwrap_or_default();
+        let lock = self.locked_until.map_or_default(|until| format!("; a snapshot is locked until {}", utc(until)));
         let state = self.loss.or(self.is_stopped.then_some("stopped")).map(|word| format!("{word}, "));
         let state = state.unwrap_or_default();
         format!("{state}{verdict}{checked}; {backup}; {drill}{lock}")

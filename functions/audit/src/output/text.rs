@@ -48,7 +48,7 @@ pub fn headline(audit: &Audit) -> String {
         format!("{}: {}", audit.worst.as_str().to_uppercase(), worst_title(&audit.findings))
     } else if let Some(down) = audit.clusters.iter().find(|cluster| cluster.down.is_some()) {
         format!("No findings, but {} is down", down.cluster)
-    } else if audit.has_doubts {
+    } else if audit.lacks_evidence {
         "No findings, but not everything was checked".to_owned()
     } else if all > 0 {
         format!("OK: {} can be restored", count(all, "cluster"))
@@ -103,7 +103,7 @@ fn table(audit: &Audit) -> String {
     let has_own_lines = longest + replica.as_ref().map_or(0, |heading| heading.len() + 2) > NAME_WIDTH_MAX;
     let width = if has_own_lines { HEADING.len() } else { longest.max(HEADING.len()) };
     let line = |name: &str, [restorable, newest, daily, drill, lock]: [String; 5], replica: Option<String>| {
-        let replica = replica.map(|age| format!("{age:7}  ")).unwrap_or_default();
+        let replica = replica.map_or_default(|age| format!("{age:7}  "));
         format!("{name:width$}  {restorable:10}  {newest:13}  {replica}{daily:6}  {drill:11}  {lock}")
     };
     let rows = worst_first(audit).map(|cluster| {

@@ -14,7 +14,7 @@ use crate::model::Subject;
 use crate::model::source::EC2;
 use crate::model::source::Source;
 use crate::rules::verdict::Verdict;
-use crate::rules::{Results, doubts};
+use crate::rules::{Results, missing_evidence};
 use crate::track::Context;
 use crate::track::sources::Lack;
 
@@ -39,14 +39,14 @@ impl Note {
 /// Sentences about lacking sources and missing evidence, which may hide a critical finding.
 ///
 /// The audit then doesn't say "OK".
-pub fn doubts(context: &Context, results: &Results) -> Vec<Note> {
+pub fn missing_evidence(context: &Context, results: &Results) -> Vec<Note> {
     let lacks = |subject: Subject| {
         let own = context.sources.lacks(&subject).iter().filter(|lack| may_hide_loss(lack));
         own.map(move |lack| sentence(&subject, lack))
     };
     let audit = context.account.named.iter().fold(ShellCommand::new("etcd-backup audit"), ShellCommand::arg);
     let offer = context.shell.offer_local(|shell| shell.with_place(audit).into()).map(String::from);
-    let mut doubts = Vec::from_iter(chain!(lacks(None), offer).map(|text| Note::new([], text)));
+    let mut missing = Vec::from_iter(chain!(lacks(None), offer).map(|text| Note::new([], text)));
     for (name, cluster) in &context.clusters {
         let mut own = lacks(Some(name.clone())).collect_vec();
         let parts = cluster
@@ -60,13 +60,16 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<Note> {
             parts.map(|part| format!("{name}, state store: a part was not checked. {}", part.text(context.shell))),
         );
         if context.sources.has_all(&None, EC2) {
-            own.extend(doubts::of_members(cluster));
+            own.extend(missing_evidence::of_members(cluster));
             if !results.has_critical(Some(name)) {
-                own.extend(doubts::of_start(context, cluster).or_else(|| doubts::of_snapshots(context, cluster)));
-                own.extend(chain!(doubts::of_restore(cluster), doubts::of_command(cluster)));
+                own.extend(
+                    missing_evidence::of_start(context, cluster)
+                        .or_else(|| missing_evidence::of_snapshots(context, cluster)),
+                );
+                own.extend(chain!(missing_evidence::of_restore(cluster), missing_evidence::of_command(cluster)));
             }
         }
-        doubts.extend(own.into_iter().map(|text| Note::new([name], text)));
+        missing.extend(own.into_iter().map(|text| Note::new([name], text)));
     }
     let unknown = results.verdicts.iter().filter_map(|(name, verdict)| match verdict {
         Verdict::Unknown(why) => Some((why, name)),
@@ -74,12 +77,12 @@ pub fn doubts(context: &Context, results: &Results) -> Vec<Note> {
     });
     for (why, names) in unknown.into_group_map().into_iter().sorted() {
         let text = format!("It is unknown whether {} can be restored, because {why}.", short_list(&names, NAMED_MAX));
-        doubts.push(Note::new(names, text));
+        missing.push(Note::new(names, text));
     }
-    doubts
+    missing
 }
 
-/// Whether a doubt is due to a call that has failed.
+/// Whether any evidence is missing due to a call that has failed.
 pub fn has_failed_call(context: &Context) -> bool {
     let subjects = chain!([None], context.clusters.keys().cloned().map(Some));
     subjects.flat_map(|it| context.sources.lacks(&it)).any(|lack| may_hide_loss(lack) && lack.source != Source::Checks)

@@ -3,20 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use etcd_backup_aws::control_plane::{self, ControlPlane};
-use etcd_backup_aws::dlm::{self, ENABLED, Policies, Policy, Stop};
-use etcd_backup_aws::{Aws, ec2, locks, s3};
+use etcd_backup_aws::{Aws, dlm, ec2, locks, s3};
 use etcd_backup_backups::state_store;
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{DLM_POLICY, ETCD, REPLACED_BY, RESTORE, WRITTEN_FOR};
 use etcd_backup_core::cluster::{
     Cluster, ResourceTags, Snapshot, SnapshotState, Volume, clusters, has_etcd_tag, is_quorum,
 };
-use etcd_backup_core::dlm::DuplicateTag;
+use etcd_backup_core::dlm::runs::NEXT_RUN_WITHIN;
+use etcd_backup_core::dlm::{DuplicateTag, ENABLED, Policies, Policy, Stop, duplicate_tags, target_keys};
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_core::health::awaits_etcd_tag;
 use etcd_backup_core::ids::{ClusterName, VolumeId};
 use etcd_backup_core::lock::Locks;
-use etcd_backup_core::runs::NEXT_RUN_WITHIN;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::StateStore;
 use etcd_backup_records::{Records, RecordsError, Remembered};
@@ -233,7 +232,7 @@ impl Account {
         let policies = dlm::policies(aws).await;
         let mut failures = BTreeMap::new();
         let policies = or_empty(policies, Source::Dlm, &mut failures);
-        let of_policies = chain!(&policies.ours, &policies.others).flat_map(|policy| dlm::target_keys(&policy.details));
+        let of_policies = chain!(&policies.ours, &policies.others).flat_map(|policy| target_keys(&policy.details));
         let of_settings = settings.target_tags.iter().map(|(key, _)| key.as_str());
         let volumes = ec2::has_tag_key(
             chain!(of_settings, of_policies, [etcd.as_str(), REPLACED_BY, RESTORE, WRITTEN_FOR]).unique(),
@@ -287,7 +286,7 @@ impl Account {
         let of_policy = |policy: &&Policy| {
             let other_policy =
                 (working.len() > 1 && ours.is_none_or(|it| it.id != policy.id)).then(|| policy.id.clone());
-            let found = dlm::duplicate_tags(&policy.details, &account.volumes).into_iter();
+            let found = duplicate_tags(&policy.details, &account.volumes).into_iter();
             found.map(move |tag| DuplicateTag { other_policy: other_policy.clone(), ..tag })
         };
         account.duplicate_tags = working.iter().flat_map(of_policy).unique_by(|tag| tag.key.clone()).collect();

@@ -6,7 +6,7 @@ use etcd_backup_aws::sns::{Alert, Matter, Subscribers};
 use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
-use etcd_backup_core::restore::Record;
+use etcd_backup_core::record::Record;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::{CHANNEL, Records};
 use jiff::Timestamp;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::Record;
+use etcd_backup_core::record::Record;
 use etcd_backup_records::{Records, RecordsError, alerts_key};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
@@ -50,7 +50,7 @@ impl Memory {
     pub async fn save(&self, records: Records<'_>, mut all: BTreeMap<Subject, Notes>) -> Vec<(Subject, RecordsError)> {
         let save = |(subject, mut notes): (Subject, Notes)| async move {
             notes.ledger.shorten_to_fit();
-            let version = self.stored.get(&subject).map(|(_, version)| version.clone()).unwrap_or_default();
+            let version = self.stored.get(&subject).map_or_default(|(_, version)| version.clone());
             if !self.is_converted && subject.is_some() && notes == *self.of(&subject) {
                 return None;
             }

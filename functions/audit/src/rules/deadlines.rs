@@ -3,9 +3,9 @@
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume};
+use etcd_backup_core::dlm::ledger::Run;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::ledger::Run;
 
 use super::apply::to_clusters;
 use super::tag_corrections::tags_hide_snapshot;

@@ -8,7 +8,7 @@ use etcd_backup_core::state::ClusterState;
 use etcd_backup_core::state_store::BackupStore;
 use jiff::Timestamp;
 
-use super::{Results, clearing, doubts};
+use super::{Results, clearing, missing_evidence};
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::{AUDITED_EVERY, End, Evidence, Incident, Sent, Status};
 use crate::model::Subject;
@@ -137,8 +137,8 @@ pub fn is_back(context: &Context, results: &Results, cluster: &AuditedCluster) -
         && cluster.is_running()
         && context.sources.has_all(&Some(cluster.name.clone()), &[Nodes, Checks])
         && !has_outage
-        && doubts::of_members(cluster).is_empty()
-        && doubts::of_start(context, cluster).or(doubts::of_restore(cluster)).is_none()
+        && missing_evidence::of_members(cluster).is_empty()
+        && missing_evidence::of_start(context, cluster).or(missing_evidence::of_restore(cluster)).is_none()
 }
 
 /// Whether a cluster with protokube has all its volumes attached.

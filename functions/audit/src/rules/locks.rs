@@ -5,7 +5,7 @@ use etcd_backup_core::backup::{Backup, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock, LockMode};
-use etcd_backup_core::restore::Job;
+use etcd_backup_core::schedule::Job;
 use etcd_backup_core::shell::ShellCommand;
 use jiff::{SignedDuration, Timestamp};
 

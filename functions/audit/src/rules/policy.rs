@@ -1,9 +1,9 @@
 //! The rules about the DLM policy.
 
-use etcd_backup_aws::dlm::{ENABLED, ERROR, Policy, our_schedule};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::dlm::{
-    DLM_POLICY_DESCRIPTION, HOURLY_SCHEDULE_NAME, SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt,
+    DLM_POLICY_DESCRIPTION, ENABLED, ERROR, HOURLY_SCHEDULE_NAME, Policy, SCHEDULE_NAME, SCHEDULES_MAX, keep_or_adopt,
+    our_schedule,
 };
 use etcd_backup_core::format::{count, sanitize, short_list, utc};
 use itertools::{Itertools, chain};

@@ -45,7 +45,7 @@ fn restore_unfinished(context: &Context) -> Vec<Finding> {
             "The restore {} of {name} began at {} and is unfinished.{}",
             restore.id(),
             utc(restore.started_at),
-            cluster.map(if_down).unwrap_or_default(),
+            cluster.map_or_default(if_down),
         );
         let status = context.shell.etcd_backup("status", name);
         let next_step = advice!("See how to finish the restore. Until then, {NO_KOPS}:").command(status);

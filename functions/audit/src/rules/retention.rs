@@ -50,13 +50,13 @@ fn retention_wrong(context: &Context, cluster: &AuditedCluster) -> Option<Findin
     let of_main = missed(ScheduleKind::Daily)
         .filter(|(_, key, run)| key.is_main() && !run.excused.contains(key) && !run.reported.contains(key));
     let missed_run = of_main.map(|(run, ..)| run).filter(|run| daily.missing.contains(run)).max();
-    let sparse = Vec::from_iter(ledger.books.iter().filter_map(|(kind, book)| {
+    let sparse = Vec::from_iter(ledger.logs.iter().filter_map(|(kind, log)| {
         // The table counts the daily runs of a reported outage too.
         let counted = missed(*kind).filter(|(_, key, run)| *kind == ScheduleKind::Daily || !run.reported.contains(key));
         let by_member = counted.map(|(_, key, run)| (key, run.excused.contains(key))).into_group_map().into_iter();
-        let members = by_member.filter(|(_, runs)| *runs != [true] && lacks_too_many(runs.len(), book.terms.count));
+        let members = by_member.filter(|(_, runs)| *runs != [true] && lacks_too_many(runs.len(), log.rule.count));
         let members = members.map(|(key, runs)| (key, runs.len())).sorted().collect_vec();
-        (!members.is_empty()).then_some((*kind, book.terms.count, members))
+        (!members.is_empty()).then_some((*kind, log.rule.count, members))
     }));
 
     let causes = chain!(
@@ -155,7 +155,7 @@ fn gone(tracked: &Tracked) -> Vec<Gone<'_>> {
 fn most_are_gone(context: &Context, cluster: &AuditedCluster, gone: &[Gone]) -> Option<Timestamp> {
     let gone = gone.iter().filter(|one| one.kind == ScheduleKind::Daily && one.member.is_main()).collect_vec();
     let found_at = gone.first()?.found_at;
-    let runs = &context.tracked(cluster).ledger.books.get(&ScheduleKind::Daily)?.runs;
+    let runs = &context.tracked(cluster).ledger.logs.get(&ScheduleKind::Daily)?.runs;
     let promised = runs.values().flat_map(|run| run.snapshots.iter()).filter(|(_, member)| member.is_main());
     let unlocked = promised.filter(|(id, _)| !context.account.locks.contains_key(id)).count();
     // A run before the second audit would end the finding before it is sent.

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::dlm::{our_schedule, pairs};
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, NAME, Tags, parse_members, volume_name};
 use etcd_backup_core::cluster::{Snapshot, Volume, create_tags, delete_tags};
+use etcd_backup_core::dlm::{our_schedule, pairs};
 use etcd_backup_core::format::{sanitize, short_list};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use itertools::{Itertools, chain};

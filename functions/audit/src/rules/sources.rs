@@ -26,7 +26,7 @@ pub fn findings(context: &Context) -> Vec<Finding> {
 fn blind(context: &Context, subject: &Subject, source: Source) -> Option<Finding> {
     let lack = context.sources.lack(subject, source)?;
     let (watched, since) = lack.long.clone()?;
-    let of = subject.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
+    let of = subject.as_ref().map_or_default(|name| format!(" of {name}"));
     let message = format!(
         "The stack has not read {}{of} since before {}, so it may miss a loss:\n{}",
         watched.described(),
@@ -36,7 +36,7 @@ fn blind(context: &Context, subject: &Subject, source: Source) -> Option<Finding
     let first = (source == Checks).then_some(
         "Check that the schedule of etcd-backup-restore is enabled in EventBridge Scheduler, and read that function's log.",
     );
-    let next_step = first.map(Advice::from).unwrap_or_default().and(audit_again(context));
+    let next_step = first.map_or_default(Advice::from).and(audit_again(context));
     Some(Finding::critical(Cause::Blind(watched), message, next_step))
 }
 

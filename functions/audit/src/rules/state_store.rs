@@ -1,8 +1,9 @@
 //! The rules about kops's state store.
 
 use etcd_backup_core::advice::advice;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::utc;
-use etcd_backup_core::restore::{Action, Check, Event};
+use etcd_backup_core::restore::Check;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::{Itertools, chain};

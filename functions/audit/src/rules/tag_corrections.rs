@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_aws::dlm::our_schedule;
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{CLUSTER, ETCD, NAME, ROLE_MASTER, Tags, parse_members};
 use etcd_backup_core::cluster::{Snapshot, Volume, WrongTags, has_etcd_tag};
+use etcd_backup_core::dlm::our_schedule;
 use itertools::Itertools;
 use jiff::Timestamp;
 

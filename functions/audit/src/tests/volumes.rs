@@ -113,7 +113,7 @@ fn blank_volumes_took_the_place_of_those_with_the_data() {
             account.snapshots.push(snapshot);
         }
     };
-    let blank = Verification::Damaged("The volume is blank.".to_owned().into());
+    let blank = Verification::Damaged("The volume is blank: it has no filesystem.".to_owned().into());
     assert_snapshot!(found(|account| back_up(account, &blank)), @"volume_missing main");
     assert_snapshot!(found(|account| {
         replace(account);

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use etcd_backup_core::cluster::SnapshotState;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::dlm::runs::{DUE_AFTER, NEXT_RUN_WITHIN, STARTED_WITHIN, Timetable};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::runs::{DUE_AFTER, NEXT_RUN_WITHIN, STARTED_WITHIN, Timetable};
 use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
 

@@ -5,10 +5,10 @@ use std::ops::{Range, RangeInclusive};
 
 use etcd_backup_core::cluster::Snapshot;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
+use etcd_backup_core::dlm::ledger::{Ledger, ListedSnapshot, RetentionRule, RunLog, Taken};
+use etcd_backup_core::dlm::runs::{Expectation, Timetable};
 use etcd_backup_core::dlm::{ScheduleKind, SnapshotSchedule};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
-use etcd_backup_core::ledger::{Book, Ledger, ListedSnapshot, Taken, Terms};
-use etcd_backup_core::runs::{Duty, Timetable};
 use etcd_backup_core::settings::Settings;
 use itertools::{Itertools, chain, iproduct};
 use jiff::Timestamp;
@@ -19,7 +19,7 @@ use crate::model::cause::Cause;
 use crate::model::key::FindingKey;
 use crate::model::source::Source::{Deletions, Dlm};
 
-/// What an audit knows of a schedule, beside its book.
+/// What an audit knows of a schedule, beside its log.
 #[derive(Debug)]
 pub struct ScheduleRuns {
     /// `None` unless our policy has the schedule, and should run it.
@@ -45,25 +45,25 @@ pub fn update(
     let mut observed = BTreeMap::new();
     for wanted in wanted_schedules(settings) {
         let kind = wanted.kind();
-        let old = ledger.books.remove(&kind);
+        let old = ledger.logs.remove(&kind);
         let in_policy = account.policy().and_then(|policy| policy.timetable(&wanted));
-        let remembered = old.as_ref().map(|book| Timetable::without_excuse(book.schedule(kind)));
-        let terms = terms(facts, &wanted, old.as_ref().map(|book| book.terms));
-        let (Some(terms), Some(timetable)) = (terms, in_policy.or(remembered)) else { continue };
-        let mut book = old.unwrap_or_else(|| Book::new(terms, &timetable));
+        let remembered = old.as_ref().map(|log| Timetable::without_excuse(log.schedule(kind)));
+        let rule = retention_rule(facts, &wanted, old.as_ref().map(|log| log.rule));
+        let (Some(rule), Some(timetable)) = (rule, in_policy.or(remembered)) else { continue };
+        let mut log = old.unwrap_or_else(|| RunLog::new(rule, &timetable));
         // DLM may have applied either since the last audit.
-        let kept = terms.lower(book.terms);
+        let kept = rule.lower(log.rule);
         // If it can't be read, it may have lower settings by now.
-        let may_keep_less = !account.has(Dlm) && terms.age.is_none() && kept.lower(Terms::of(&wanted)) != kept;
-        book.terms = terms;
+        let may_keep_less = !account.has(Dlm) && rule.age.is_none() && kept.lower(RetentionRule::of(&wanted)) != kept;
+        log.rule = rule;
 
         let listed = listed(facts, cluster, &timetable.schedule, ledger.policy.as_ref());
         let own = listed.iter().filter(|one| one.is_of_present_policy).map(|one| one.snapshot.started);
-        let timetable = book.with_past(timetable.with_snapshots(own));
+        let timetable = log.with_past(timetable.with_snapshots(own));
         if account.has(Deletions) && !may_keep_less {
-            book.note_gone(|id| facts.snapshot(id).map(|snapshot| snapshot.state), now);
+            log.note_gone(|id| facts.snapshot(id).map(|snapshot| snapshot.state), now);
         }
-        let mut taken = book.add(&listed, kept, &timetable, now);
+        let mut taken = log.add(&listed, kept, &timetable, now);
 
         // For an earlier time, DLM has since deleted snapshots to make room for later ones.
         let later = cluster.volumes().flat_map(|volume| facts.taken_of(&volume.id));
@@ -75,31 +75,31 @@ pub fn update(
             in_policy => in_policy.and(Some(timetable)),
         };
         if let Some(owing) = &owing {
-            let open = owing.past_runs(now).take_while(|run| *run > book.judged_until && *run >= since).collect_vec();
+            let open = owing.past_runs(now).take_while(|run| *run > log.judged_until && *run >= since).collect_vec();
             for (&run, member) in
                 iproduct!(open.iter().rev(), cluster.health.all_members().map(|it| &it.key).collect_vec())
             {
-                let duty = owing.duty(run);
+                let expectation = owing.expectation(run);
                 let is_taken = taken.get(member).is_some_and(|runs| runs.contains(&run))
-                    || duty != Duty::Owed && book.has_run_just_before(run, member);
-                let was_due =
-                    duty != Duty::Unscheduled && cluster.volume_since(member).is_some_and(|since| since < run);
+                    || expectation != Expectation::Owed && log.has_run_just_before(run, member);
+                let was_due = expectation != Expectation::Unscheduled
+                    && cluster.volume_since(member).is_some_and(|since| since < run);
                 let is_proven = || proven_periods(&timetable.schedule, &listed, member).any(|it| it.contains(&run));
                 if !is_taken && facts.is_meant(cluster, member) && (was_due || is_proven()) {
-                    book.note_lack(run, member, duty, kept);
+                    log.note_lack(run, member, expectation, kept);
                 }
             }
         }
         if account.has(Dlm) {
-            book.close(&timetable, now);
+            log.close(&timetable, now);
         }
-        book.note_outages(reported_outages(facts, cluster, kind));
+        log.note_outages(reported_outages(facts, cluster, kind));
         for (member, runs) in &mut taken {
-            let is_promised = |at| book.runs.get(at).is_some_and(|run| run.snapshots.values().contains(member));
+            let is_promised = |at| log.runs.get(at).is_some_and(|run| run.snapshots.values().contains(member));
             *runs = runs.iter().filter(|at| **at >= since || is_promised(*at)).copied().collect();
         }
         observed.insert(kind, ScheduleRuns { timetable: owing.filter(|_| in_policy.is_some()), taken });
-        ledger.books.insert(kind, book);
+        ledger.logs.insert(kind, log);
     }
     (ledger, observed)
 }
@@ -132,11 +132,11 @@ pub fn carry_over(facts: &Facts, name: &ClusterName, stored: &Ledger) -> Ledger 
     let mut ledger = if exists || account.may_miss_clusters() { stored.clone() } else { Ledger::default() };
     ledger.expire(now, account.records.get(name).and_then(|records| records.deleted_at()));
     for wanted in wanted_schedules(settings) {
-        if let Some(mut book) = ledger.books.remove(&wanted.kind())
-            && let Some(terms) = terms(facts, &wanted, Some(book.terms))
+        if let Some(mut log) = ledger.logs.remove(&wanted.kind())
+            && let Some(rule) = retention_rule(facts, &wanted, Some(log.rule))
         {
-            book.terms = terms.lower(book.terms);
-            ledger.books.insert(wanted.kind(), book);
+            log.rule = rule.lower(log.rule);
+            ledger.logs.insert(wanted.kind(), log);
         }
     }
     ledger
@@ -151,10 +151,11 @@ fn wanted_schedules(settings: &Settings) -> [SnapshotSchedule; 2] {
 ///
 /// In a managed policy, new ones only count when the settings have them too. So neither a change that waits for consent
 /// nor somebody's edit of the policy shrinks a promise.
-fn terms(facts: &Facts, wanted: &SnapshotSchedule, old: Option<Terms>) -> Option<Terms> {
+fn retention_rule(facts: &Facts, wanted: &SnapshotSchedule, old: Option<RetentionRule>) -> Option<RetentionRule> {
     let Some(policy) = facts.account.policy() else { return old };
-    let actual = policy.terms(wanted);
-    let is_agreed = actual.map_or(wanted.retain_count == 0, |terms| terms.age.is_some() || terms == Terms::of(wanted));
+    let actual = policy.retention_rule(wanted);
+    let is_agreed =
+        actual.map_or(wanted.retain_count == 0, |rule| rule.age.is_some() || rule == RetentionRule::of(wanted));
     if is_agreed || !policy.is_adopted() { actual } else { old.or(actual) }
 }
 

@@ -5,8 +5,8 @@ use std::fmt;
 
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::dlm::ledger::{Ledger, Run, RunLog};
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::ledger::{Book, Ledger, Run};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -25,20 +25,20 @@ pub struct Runs {
 impl Runs {
     /// The runs of a schedule for a member. The snapshots of its earlier volumes count too.
     pub fn of_member(context: &Context, cluster: &AuditedCluster, kind: ScheduleKind, key: &MemberKey) -> Self {
-        let (Some(book), Some(observed)) =
-            (context.tracked(cluster).ledger.books.get(&kind), context.tracked(cluster).schedules.get(&kind))
+        let (Some(log), Some(observed)) =
+            (context.tracked(cluster).ledger.logs.get(&kind), context.tracked(cluster).schedules.get(&kind))
         else {
             return Self::default();
         };
         let taken = observed.taken.get(key).cloned().unwrap_or_default();
-        let due = book.runs.iter().filter(|(_, run)| run.missed.contains(key) || run.snapshots.values().contains(key));
+        let due = log.runs.iter().filter(|(_, run)| run.missed.contains(key) || run.snapshots.values().contains(key));
         let missing = due.map(|(at, _)| *at).filter(|at| !taken.contains(at)).collect();
-        Self { taken, missing }.newest(book)
+        Self { taken, missing }.newest(log)
     }
 
     /// The daily runs of a cluster. One is missing if most members of `main` lack its snapshot.
     pub fn of_main(context: &Context, cluster: &AuditedCluster) -> Self {
-        let Some(book) = context.tracked(cluster).ledger.books.get(&ScheduleKind::Daily) else {
+        let Some(log) = context.tracked(cluster).ledger.logs.get(&ScheduleKind::Daily) else {
             return Self::default();
         };
         let members = cluster.health.members(&MAIN.into());
@@ -46,12 +46,12 @@ impl Runs {
         let (taken, missing): (Vec<_>, Vec<_>) = all.map(|runs| (runs.taken, runs.missing)).unzip();
         let lacking = missing.into_iter().flatten().counts();
         let missing = BTreeSet::from_iter(lacking.keys().copied().filter(|run| is_quorum(lacking[run], members.len())));
-        Self { taken: taken.into_iter().flatten().filter(|run| !missing.contains(run)).collect(), missing }.newest(book)
+        Self { taken: taken.into_iter().flatten().filter(|run| !missing.contains(run)).collect(), missing }.newest(log)
     }
 
     /// While a run is under way, its snapshots exist beside those of the oldest one.
-    fn newest(self, book: &Book) -> Self {
-        let room = if book.terms.age.is_some() { usize::MAX } else { book.terms.count as usize };
+    fn newest(self, log: &RunLog) -> Self {
+        let room = if log.rule.age.is_some() { usize::MAX } else { log.rule.count as usize };
         Self { taken: self.taken.into_iter().rev().take(room.saturating_sub(self.missing.len())).collect(), ..self }
     }
 

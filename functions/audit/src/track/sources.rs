@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
-use etcd_backup_core::restore::{DailyRun, Job};
+use etcd_backup_core::schedule::{DailyRun, Job};
 use etcd_backup_core::state_store::StateStoreWarning;
 use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
@@ -60,7 +60,7 @@ impl Sources {
             let stored = &facts.account.memory.of(&subject).sources;
             let (mut lacks, needed) = match subject.as_ref().map(|name| facts.clusters.get(name)) {
                 None => of_account(facts),
-                Some(cluster) => cluster.map(|cluster| of_cluster(facts, cluster)).unwrap_or_default(),
+                Some(cluster) => cluster.map_or_default(|cluster| of_cluster(facts, cluster)),
             };
             let mut known = Vec::from_iter(stored.iter().filter(|it| is_untried(facts, &subject, &it.source)).cloned());
             for watched in needed.into_iter().filter(|watched| !is_untried(facts, &subject, watched)) {

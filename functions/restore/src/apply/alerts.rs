@@ -1,8 +1,11 @@
 //! The messages about a restore to the alert topic. None of them holds the restore up.
 
 use etcd_backup_aws::sns::{Alert, Matter, MessageType, Urgency};
+use etcd_backup_core::event::Action;
 use etcd_backup_core::ids::RestoreId;
-use etcd_backup_core::restore::{Action, Record, Restore, Stage, Status};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::response::Status;
+use etcd_backup_core::restore::{Restore, Stage};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
 use etcd_backup_records::Outbox;

@@ -6,7 +6,7 @@ use etcd_backup_core::backup::{Backup, Backups, Doubt, Next, STALE_AFTER, Source
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LockMode, Locks, days};
-use etcd_backup_core::restore::LongLock;
+use etcd_backup_core::schedule::LongLock;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_backups::eligible;
 use etcd_backup_core::backup::{Backup, BackupWarning, Backups, Doubtful, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, is_quorum};
+use etcd_backup_core::event::Event;
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{Event, Problem, Record, Restore, Warning};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{Problem, Restore, Warning};
 use itertools::{Itertools, chain};
 
 use crate::tags::Origin;

@@ -37,7 +37,7 @@ pub async fn check_volumes(aws: &Aws, plan: &mut Plan, situation: &Situation<'_>
     // A drill never gets as far as these tags. The new volumes don't exist yet, so the old ones stand in for them.
     let pairs = plan.members.values().flat_map(|member| member.old.iter().map(|old| (old, member.new.as_ref())));
     let dry_runs = pairs.map(async |(id, new)| {
-        let mut added = new.map(|new| new.tags.clone()).unwrap_or_default();
+        let mut added = new.map_or_default(|new| new.tags.clone());
         added.retain(|key, _| !tags::is_optional(key, settings));
         added.extend(tags::of_old_volume(plan.cluster()));
         added.insert(REPLACED_BY.to_owned(), id.to_string());

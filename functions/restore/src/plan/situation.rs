@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use etcd_backup_aws::dlm::Policy;
 use etcd_backup_core::backup::{Backup, Backups};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, by_member};
+use etcd_backup_core::dlm::Policy;
+use etcd_backup_core::event::Event;
 use etcd_backup_core::health::{Health, Observation};
 use etcd_backup_core::ids::MemberKey;
-use etcd_backup_core::restore::{DataToWrite, Event, Plan, Record, Restore, Warning};
+use etcd_backup_core::record::Record;
+use etcd_backup_core::restore::{DataToWrite, Plan, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{MemberSpec, Spec};
 use jiff::Timestamp;

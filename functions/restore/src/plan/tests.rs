@@ -1,11 +1,11 @@
 //! Each case changes the healthy example cluster, and looks at one part of the plan.
 
-use etcd_backup_core::backup::{Fault, NoReplay, Verification};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Fault, NoReplay, Source, Verification};
 use etcd_backup_core::cluster::tags::NAME;
 use etcd_backup_core::cluster::{Encryption, SnapshotState};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{BackupId, MemberKey};
-use etcd_backup_core::state_store::{CREATED, LostFiles, MemberSpec, StateStoreWarning};
+use etcd_backup_core::ids::{BackupId, MAIN, MemberKey};
+use etcd_backup_core::state_store::{CREATED, LostFiles, MemberSpec, SPEC, StateStoreWarning};
 use insta::assert_snapshot;
 
 use super::*;
@@ -95,7 +95,7 @@ fn hold(event: &Event, change: impl FnOnce(&mut Situation)) -> String {
     cluster.lose("");
     let mut situation = example::situation(event, &settings, cluster);
     change(&mut situation);
-    decide(&situation, time("07:00"), time("07:00")).unwrap().hold.map(brief).unwrap_or_default()
+    decide(&situation, time("07:00"), time("07:00")).unwrap().hold.map_or_default(brief)
 }
 
 #[test]

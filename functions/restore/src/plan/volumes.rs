@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::dlm::duplicate_keys;
 use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
 use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, has_etcd_tag};
+use etcd_backup_core::dlm::duplicate_keys;
 use etcd_backup_core::ids::{BackupId, MemberKey};
 use etcd_backup_core::restore::{NewVolume, Replacement, Warning};
 use etcd_backup_core::state_store::MemberSpec;
@@ -28,7 +28,7 @@ pub fn new_volume(situation: &Situation, key: &MemberKey, old: Option<&Volume>, 
     let (mut kind, tags) = match old {
         Some(old) => (old.kind.clone(), Tags::clone(&old.tags)),
         None => {
-            let tags = snapshot.map(|snapshot| Tags::clone(&snapshot.tags)).unwrap_or_default();
+            let tags = snapshot.map_or_default(|snapshot| Tags::clone(&snapshot.tags));
             (kind_of_lost_volume(situation.member_spec(key), snapshot), tags)
         }
     };

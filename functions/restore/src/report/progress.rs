@@ -3,7 +3,8 @@
 use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::{count, list, utc};
-use etcd_backup_core::restore::{Progress, Restore, Step, Wait};
+use etcd_backup_core::response::Progress;
+use etcd_backup_core::restore::{Restore, Step, Wait};
 use etcd_backup_core::shell::Shell;
 use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};

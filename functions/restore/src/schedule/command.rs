@@ -4,7 +4,8 @@ use etcd_backup_backups::Catalog;
 use etcd_backup_core::backup::{Backup, Backups, Source};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Command, Problem};
+use etcd_backup_core::restore::Problem;
+use etcd_backup_core::schedule::Command;
 use itertools::Itertools;
 use jiff::Timestamp;
 

@@ -7,7 +7,7 @@ use etcd_backup_core::cluster::tags::ETCD;
 use etcd_backup_core::cluster::{self, Cluster, Volume, is_parked, is_quorum};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::DailyRun;
+use etcd_backup_core::schedule::DailyRun;
 use etcd_backup_records::Remembered;
 use jiff::Timestamp;
 

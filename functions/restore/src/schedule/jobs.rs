@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use etcd_backup_backups::OpenBackup;
 use etcd_backup_core::error::ErrorKind;
+use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Action, DailyRun, Event, Job, Outcome, Plan, Problem, WEEK};
+use etcd_backup_core::restore::{Plan, Problem};
+use etcd_backup_core::schedule::{DailyRun, Job, Outcome, WEEK};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::timeout;
 

@@ -1,10 +1,11 @@
 //! Decides what the schedule does next for a cluster. No other file says which work is wanted.
 
 use etcd_backup_core::dlm::SnapshotSchedule;
+use etcd_backup_core::dlm::runs::STARTED_WITHIN;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Attempts, Check, DailyRun, Job, Outcome, Problem, Restore, Stage};
-use etcd_backup_core::runs::STARTED_WITHIN;
+use etcd_backup_core::restore::{Check, Problem, Restore, Stage};
+use etcd_backup_core::schedule::{Attempts, DailyRun, Job, Outcome};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_records::Remembered;
 use itertools::chain;

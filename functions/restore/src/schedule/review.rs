@@ -3,7 +3,8 @@
 use etcd_backup_backups::state_store;
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::MAIN;
-use etcd_backup_core::restore::{Check, DailyRun, Job, Problem};
+use etcd_backup_core::restore::{Check, Problem};
+use etcd_backup_core::schedule::{DailyRun, Job};
 use jiff::{SignedDuration, Timestamp};
 
 use super::ec2::{ClusterInEc2, unknown_restore_started_at};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Accepted, BackupError};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::restore::{Check, Outcome, Plan, Stage};
+use etcd_backup_core::restore::{Check, Plan, Stage};
+use etcd_backup_core::schedule::Outcome;
 use etcd_backup_core::settings::Settings;
 
 use super::ec2::ClusterInEc2;

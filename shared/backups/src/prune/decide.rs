@@ -5,10 +5,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_aws::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, RENEWED_WITHIN, Source};
 use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
+use etcd_backup_core::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
 use etcd_backup_core::lock::Locks;

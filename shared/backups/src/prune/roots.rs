@@ -3,10 +3,10 @@
 //! After `kops delete cluster`, they may have the only copy. Nothing shows which disk of a node is its root volume, so
 //! each answer has a snapshot of each of its disks.
 
-use etcd_backup_aws::dlm::Policies;
 use etcd_backup_core::backup::TAKEN_TOGETHER;
 use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
+use etcd_backup_core::dlm::Policies;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 

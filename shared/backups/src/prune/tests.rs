@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_aws::dlm::{Policies, Policy};
 use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
 use etcd_backup_core::cluster::tags::{DLM_SCHEDULE, Tags};
 use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
-use etcd_backup_core::dlm::SCHEDULE_NAME;
+use etcd_backup_core::dlm::{Policies, Policy, SCHEDULE_NAME};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::lock::{Lock, LockMode, Locks, days};
 use etcd_backup_core::state::ClusterState;

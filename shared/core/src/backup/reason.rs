@@ -6,8 +6,10 @@ use crate::format::sanitize;
 
 /// The names that records have for the reasons on which a decision depends.
 ///
-/// The second name of each is the one that version 0.3.0 has stored. It must never change.
-const STORED: [(Reason, &str, &str); 2] = [
+/// The second name of each is the one that earlier versions have stored. It must never change.
+const STORED: [(Reason, &str, &str); 4] = [
+    (Reason::NoEtcdData, "no_etcd_data", "The volume is blank: its file system has no etcd data."),
+    (Reason::NoFilesystem, "no_filesystem", "The volume is blank: it has no filesystem."),
     (Reason::NoKubernetes, "no_kubernetes", "Kubernetes isn't in the database: it has no namespace kube-system."),
     (Reason::Protokube, "protokube", "The volume was set up by protokube, which kops used before etcd-manager."),
 ];
@@ -21,15 +23,19 @@ pub enum Reason {
     NoKubernetes,
     #[error("The volume was set up by protokube, which kops used before etcd-manager.")]
     Protokube,
+    #[error("The volume is blank: it has no filesystem.")]
+    NoFilesystem,
+    #[error("The volume is blank: its file system has no etcd data.")]
+    NoEtcdData,
     /// This text is only shown.
     #[error("{}", sanitize(.0))]
     Other(String),
 }
 
 impl Reason {
-    /// Whether a snapshot has no data at all, as opposed to damaged data. Records have these words.
+    /// Whether a snapshot has no data at all, as opposed to damaged data.
     pub fn is_blank(&self) -> bool {
-        matches!(self, Self::Other(text) if text.starts_with("The volume is blank"))
+        matches!(self, Self::NoFilesystem | Self::NoEtcdData)
     }
 }
 

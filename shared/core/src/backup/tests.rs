@@ -292,7 +292,7 @@ fn the_data_is_lost_if_kops_or_most_members_show_that() {
         }
         backups
     };
-    let loss = |backups: Backups| backups.loss(NOW).map(|loss| loss.backup.id.to_string()).unwrap_or_default();
+    let loss = |backups: Backups| backups.loss(NOW).map_or_default(|loss| loss.backup.id.to_string());
     for (sources, days, expected) in [
         ("A A A A", 9, ""),
         ("e A A A", 9, "0-0"),

@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::event::Event;
 use super::plan::Plan;
 use super::problem::Problem;
 use super::warning::Warning;
 use crate::advice::Advice;
 use crate::backup::BackupError;
 use crate::error::ErrorKind;
+use crate::event::Event;
 use crate::shell::Shell;
 
 /// The outcome of a plan without options, whoever has asked for it.

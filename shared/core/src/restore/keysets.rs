@@ -6,9 +6,10 @@ use itertools::Itertools;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Record, Restore};
+use super::Restore;
 use crate::backup::Accepted;
 use crate::cluster::Cluster;
+use crate::record::Record;
 use crate::state_store::{ENCRYPTION_CONFIG, Keys, ListedKeys, MissingKeysets};
 
 /// kops has about 15. The record must stay small whatever the state store has.

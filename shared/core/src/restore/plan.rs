@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::event::Event;
 use super::hold::Hold;
-use super::record::Record;
 use super::warning::Warning;
 use crate::backup::{Backup, BackupMetadata, Unusable};
 use crate::cluster::tags::{Tags, is_findable};
 use crate::cluster::{Encryption, Volume, VolumeKind};
+use crate::event::Event;
 use crate::format::Truncated;
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
+use crate::record::Record;
 use crate::state::ClusterState;
 use crate::state_store::Unchecked;
 

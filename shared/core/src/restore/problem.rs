@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::event::{Action, Event};
 use super::obstacle::{Duplicate, Obstacle};
-use super::record::ENTRIES_MAX;
 use super::warning::other_key;
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupError, NoBackup, Unusable};
 use crate::cluster::{Attachment, keep_volume};
 use crate::error::{AwsError, Error, ErrorKind};
+use crate::event::{Action, Event};
 use crate::format::{Truncated, list, sanitize};
 use crate::ids::{InstanceId, MemberKey, RestoreId, VolumeId};
+use crate::record::ENTRIES_MAX;
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::{Deletion, Files, StateStoreError, in_other_region};
 

@@ -6,13 +6,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use super::event::Event;
 use super::step::{Leftovers, Stage};
 use crate::advice::{Advice, advice};
 use crate::backup::{BackupWarning, NoReplay, Unusable};
 use crate::cluster::is_optional;
 use crate::cluster::tags::cluster_tag_specification;
 use crate::error::AwsError;
+use crate::event::Event;
 use crate::format::{Truncated, list, reported, sanitize, to_the_second, utc};
 use crate::ids::{BackupId, EtcdClusterName, MemberKey, RestoreId, VolumeId};
 use crate::shell::{Shell, ShellCommand};

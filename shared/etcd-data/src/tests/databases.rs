@@ -1,5 +1,6 @@
 //! Tests with the database of a real Kubernetes cluster, partly after random damage.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
@@ -87,7 +88,7 @@ fn a_database_may_have_no_keys_but_a_file_without_pages_is_damaged() {
     let database = Database::open(target).unwrap();
     assert!(live(&database).is_empty());
     for error in [contents(b""), contents(&[0; 20_000])] {
-        assert!(matches!(error, Err(ReadError::Damaged(_))), "{error:?}");
+        assert_matches!(error, Err(ReadError::Damaged(_)));
     }
 }
 
@@ -98,7 +99,7 @@ fn one_of_two_meta_pages_is_enough() {
     // The other page may have the state before the last transaction.
     assert!(contents(&bytes).is_ok());
     bytes[40] ^= 1;
-    assert!(matches!(contents(&bytes), Err(ReadError::Damaged(_))));
+    assert_matches!(contents(&bytes), Err(ReadError::Damaged(_)));
 }
 
 /// Pages that were never used are at the end of the file.
@@ -109,7 +110,7 @@ fn a_truncated_database_is_damaged() {
     for _ in 0..20 {
         let length = random.below(bytes.len() / 2);
         let error = contents(&bytes[..length]);
-        assert!(matches!(error, Err(ReadError::Damaged(_))), "{length}: {error:?}");
+        assert_matches!(error, Err(ReadError::Damaged(_)), "{length}");
     }
 }
 
@@ -142,7 +143,7 @@ fn a_database_at_the_largest_quota_is_read() {
     };
     assert_eq!(open((8 << 30) + (32 << 10)).unwrap().revision, 389);
     let error = open(FILE_BYTES_MAX + 1);
-    assert!(matches!(error, Err(ReadError::Unsupported(_))), "{error:?}");
+    assert_matches!(error, Err(ReadError::Unsupported(_)));
 }
 
 #[test]
@@ -160,7 +161,7 @@ fn members_and_the_names_of_buckets_are_limited() {
     assert_eq!(names("members", &["a".to_owned()], &member(1_000)), Ok(1));
     assert_eq!(names("members", &["a".to_owned()], &member(600_000)), Ok(0));
     assert_eq!(names("members", &Vec::from_iter((100..999).map(|nth| format!("no id {nth}"))), &member(0)), Ok(15));
-    assert!(matches!(names("x".repeat(1 << 20).leak(), &[], ""), Err(ReadError::Damaged(_))));
+    assert_matches!(names("x".repeat(1 << 20).leak(), &[], ""), Err(ReadError::Damaged(_)));
 }
 
 /// Short keys in ascending order take the most memory for their size. The function `restore` has 1,769 MiB.
@@ -187,7 +188,7 @@ fn millions_of_keys_take_limited_memory() {
     writer.end("key", keys).unwrap();
     writer.finish().unwrap();
     let error = Database::open(file).unwrap().live(&|_| true).err();
-    assert!(matches!(error, Some(ReadError::Unsupported(_))), "{error:?}");
+    assert_matches!(error, Some(ReadError::Unsupported(_)));
     // Only Linux has this file.
     if let Ok(status) = std::fs::read_to_string("/proc/self/status") {
         let peak_kib: u64 =

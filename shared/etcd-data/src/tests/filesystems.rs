@@ -1,5 +1,6 @@
 //! Tests with small ext4 filesystems in several formats. Most of them have newer data in their journals.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::process::Command;
 
@@ -122,19 +123,19 @@ fn a_volume_is_not_read_again_and_again() {
     let root = ext4.find("/").unwrap().unwrap();
     let reads = image.size_bytes / 1024;
     let error = (0..reads).find_map(|_| ext4.names(&root).err());
-    assert!(matches!(error, Some(ReadError::Unsupported(_))));
+    assert_matches!(error, Some(ReadError::Unsupported(_)));
 }
 
 #[test]
-fn a_blank_volume_is_damaged_and_an_unknown_one_is_unsupported() {
+fn a_blank_volume_has_no_filesystem_and_an_unknown_one_is_unsupported() {
     for size_bytes in [1 << 20, 1 << 30] {
         let mut volume = Volume { size_bytes, ..Volume::default() };
         let error = Ext4::open(&volume).err().unwrap();
-        assert!(matches!(error, ReadError::Damaged(_)), "{error}");
+        assert_matches!(error, ReadError::NoFilesystem);
         assert!(error.to_string().contains("blank"), "{error}");
         volume.write(0, b"XFSB");
         let error = Ext4::open(&volume).err().unwrap();
-        assert!(matches!(error, ReadError::Unsupported(_)), "{error}");
+        assert_matches!(error, ReadError::Unsupported(_));
     }
 }
 
@@ -171,5 +172,5 @@ fn a_scattered_descriptor_beyond_any_offset_is_damage() {
         volume.write(1024 + at, &value.to_le_bytes());
     }
     let error = Ext4::open(&volume).unwrap().inode(u32::MAX);
-    assert!(matches!(error, Err(ReadError::Damaged(_))), "{error:?}");
+    assert_matches!(error, Err(ReadError::Damaged(_)));
 }

@@ -63,7 +63,7 @@ fn damaged_and_unusual_volumes_are_told_apart() {
     let damaged = volumes(&format!("{SHARED}/damaged-volumes"), "volumes");
     let found = damaged.iter().map(|(name, volume)| match describe(volume) {
         Ok(found) => format!("{name}: {found}"),
-        Err(ReadError::Damaged(_)) => format!("{name}: damaged"),
+        Err(ReadError::Damaged(_) | ReadError::NoFilesystem | ReadError::NoEtcdData) => format!("{name}: damaged"),
         Err(_) => format!("{name}: can't be read"),
     });
     let expected = [

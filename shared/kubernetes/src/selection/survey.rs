@@ -42,7 +42,7 @@ impl<'a> Survey<'a> {
         let Some(key) = Key::parse(key) else { return Ok(()) };
         if !self.unknown_kinds.is_empty() {
             if let Some(defined) = key.defined_resource() {
-                let definition = decode(&read()?).map(|object| object.json).unwrap_or_default();
+                let definition = decode(&read()?).map_or_default(|object| object.json);
                 self.add_kind(&defined, definition["spec"]["names"]["kind"].as_str().unwrap_or_default());
             } else if self.resources.insert((key.group.map(str::to_owned), key.plural.to_owned())) {
                 self.add_kind(&key, &key.kind(&read()?));

@@ -95,7 +95,7 @@ mod tests {
                 all = update(all.iter(), Some(&known), |_| (letter == ".").then_some(End::Resolved), now);
             }
             let described = all.iter().map(|one| {
-                let end = one.ended_at.map(|at| (at.as_second() / 3600).to_string()).unwrap_or_default();
+                let end = one.ended_at.map_or_default(|at| (at.as_second() / 3600).to_string());
                 format!("{}-{end}{}", one.began_at.as_second() / 3600, if one.was_sent { "" } else { " unsent" })
             });
             assert_eq!(described.collect_vec().join(" "), expected, "{audits}");

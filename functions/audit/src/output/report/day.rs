@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use etcd_backup_core::dlm::runs::DUE_AFTER;
 use etcd_backup_core::format::utc;
-use etcd_backup_core::runs::DUE_AFTER;
 use itertools::Itertools;
 use jiff::Timestamp;
 use jiff::civil::Date;
@@ -180,7 +180,7 @@ impl ReportedIncident {
 
 impl fmt::Display for ReportedIncident {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ended = self.ended_at.map(|at| format!(" at {}", utc(at))).unwrap_or_default();
+        let ended = self.ended_at.map_or_default(|at| format!(" at {}", utc(at)));
         let unsent = if self.alert_sent { "" } else { ", no alert could be sent" };
         write!(f, "{} (from {}, {}{ended}{unsent})", self.title, utc(self.began_at), self.end)
     }

@@ -1,9 +1,11 @@
 //! What the schedule remembers of its work on a cluster.
 
+mod jobs;
+
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::Jobs;
+pub use self::jobs::{Attempts, Failure, Job, Jobs, Outcome};
 use crate::backup::{Backup, BackupMetadata};
 use crate::ids::SnapshotId;
 

@@ -3,23 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use aws_sdk_dlm::types::{PolicyDetails, Schedule};
-use etcd_backup_core::cluster::tags::Tags;
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SnapshotSchedule};
-use etcd_backup_core::format::{count, sanitize};
-use etcd_backup_core::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 use super::{MANAGED_BY, Policy, our_schedule};
-
-/// The id by which a person agrees to a plan of converge. It is a hash of the plan, so nothing has to be stored.
-///
-/// It has 128 bits, so that somebody who can edit the DLM policy can't find two plans with the same id.
-pub fn plan_id(plan: &str) -> String {
-    let hash = digest(&SHA256, plan.as_bytes());
-    format!("c-{}", hex::encode(&hash.as_ref()[..16]))
-}
+use crate::cluster::tags::Tags;
+use crate::dlm::{HOURLY_SCHEDULE_NAME, SnapshotSchedule};
+use crate::format::{count, sanitize};
+use crate::settings::Settings;
 
 /// Whether the settings change how often a schedule runs, and the effect on its retention can't be worked out.
 ///

@@ -1,15 +1,20 @@
 //! The responses of the function `restore`. docs/reference/events.md describes their fields.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use smol_str::SmolStr;
 
-use super::event::{Action, Event};
-use super::step::Stage;
 use crate::advice::Advice;
-use crate::backup::{Backup, BackupMetadata, Source};
+use crate::backup::{Accepted, Backup, BackupMetadata, Source};
 use crate::error::ErrorKind;
+use crate::event::{Action, Event};
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, RestoreId, SnapshotId, VolumeId};
+use crate::restore::{Keysets, Stage};
 use crate::state::StateName;
 
 /// How far a plan, a restore or a drill is.
@@ -184,20 +189,48 @@ pub struct BackupList<T> {
     pub cluster: ClusterName,
     /// The backups, newest first, or the snapshots that were taken.
     pub backups: Vec<T>,
-    /// The JSON of a `Result<Accepted, String>`, for work that the command does itself. It can't read the stack's table.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub accepted: Option<String>,
-    /// The JSON of a `Result<BTreeSet<SnapshotId>, String>`, for `prune`: what the audit's ledger promises.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub promised: Option<String>,
-    /// The JSON of a `Result<Keysets, String>`, for a plan that the command makes itself.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub keysets: Option<String>,
-    /// The JSON of a `Result<Option<Timestamp>, String>`, for a `prune` that wasn't told of the state store.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys_written_at: Option<String>,
+    #[serde(flatten)]
+    pub records: StackRecords,
     /// The same for a person to read.
     pub text: String,
+}
+
+/// What the command needs for work that it does itself, because it can't read the stack's table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StackRecords {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accepted: Option<StackRecord<Accepted>>,
+    /// What the audit's ledger promises.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub promised: Option<StackRecord<BTreeSet<SnapshotId>>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keysets: Option<StackRecord<Keysets>>,
+    /// For a `prune` that wasn't told of the state store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keys_written_at: Option<StackRecord<Option<Timestamp>>>,
+    /// What is in the newest backup of each member and of kops, so that `prune` needn't read them all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newest: Option<StackRecord<BTreeMap<BackupId, BackupMetadata>>>,
+}
+
+/// A record, or why the stack can't read it.
+///
+/// It is a text in the response, so that a command of another version can still read all the rest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct StackRecord<T>(String, PhantomData<T>);
+
+impl<T: Serialize + DeserializeOwned> StackRecord<T> {
+    pub fn new(record: Result<T, impl ToString>) -> Self {
+        Self(json!(record.map_err(|error| error.to_string())).to_string(), PhantomData)
+    }
+
+    /// # Errors
+    ///
+    /// With a sentence that says why it is unknown.
+    pub fn read(&self) -> Result<T, String> {
+        serde_json::from_str(&self.0).unwrap_or_else(|_| Err("It has another version than this command.".to_owned()))
+    }
 }
 
 /// The response of `list` without a cluster.

@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use aws_sdk_dlm::types::Schedule;
-use etcd_backup_core::cluster::tags::DLM_POLICY;
-use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, has_etcd_tag};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
-use etcd_backup_core::ids::{SnapshotId, VolumeId};
-use etcd_backup_core::runs::STARTED_WITHIN;
 use jiff::SignedDuration;
 
-use super::{Policies, retention_bounds};
+use super::policy::{Policies, retention_bounds};
+use crate::cluster::tags::DLM_POLICY;
+use crate::cluster::{Snapshot, SnapshotState, Volume, has_etcd_tag};
+use crate::dlm::runs::STARTED_WITHIN;
+use crate::dlm::{HOURLY_SCHEDULE_NAME, SCHEDULE_NAME};
+use crate::ids::{SnapshotId, VolumeId};
 
 /// How long `prune` keeps what no schedule has a retention for, unless a person names another age.
 pub const LEFTOVERS_KEPT: SignedDuration = SignedDuration::from_hours(14 * 24);

@@ -16,21 +16,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::TAKEN_TOGETHER;
 use crate::cluster::{Snapshot, SnapshotState};
+use crate::dlm::runs::{Expectation, STARTED_WITHIN, Timetable};
 use crate::dlm::{ScheduleKind, SnapshotSchedule};
 use crate::ids::{MemberKey, SnapshotId};
-use crate::restore::fits;
-use crate::runs::{Duty, STARTED_WITHIN, Timetable};
+use crate::record::fits;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ledger {
     /// The id of our DLM policy, for the audits that can't read it.
     pub policy: Option<String>,
-    pub books: BTreeMap<ScheduleKind, Book>,
+    #[serde(rename = "books")]
+    pub logs: BTreeMap<ScheduleKind, RunLog>,
 }
 
 /// What a schedule keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct RetentionRule {
     pub count: i32,
     /// The time of `count` intervals.
     pub window: SignedDuration,
@@ -40,13 +41,14 @@ pub struct Terms {
 
 /// The part of a ledger that is about one schedule.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Book {
-    pub terms: Terms,
+pub struct RunLog {
+    #[serde(rename = "terms")]
+    pub rule: RetentionRule,
     interval_hours: i32,
     start_time: Time,
     /// See [`Timetable::due_from`].
     due_from: Timestamp,
-    /// See [`Timetable::times_since`]. A book without it is older than its runs.
+    /// See [`Timetable::times_since`]. A log without it is older than its runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     times_since: Option<Timestamp>,
     /// The runs up to this time were judged as taken, missed or not due.
@@ -93,19 +95,19 @@ pub struct ListedSnapshot<'a> {
     pub member: &'a MemberKey,
     /// Whether our present policy has taken it. Only then does a higher count keep it longer.
     pub is_of_present_policy: bool,
-    /// Whether a restore finds it, and nothing but our terms decides when it is deleted.
+    /// Whether a restore finds it, and nothing but our retention decides when it is deleted.
     pub can_be_promised: bool,
 }
 
 /// The runs that have left a snapshot that exists, by member.
 pub type Taken = BTreeMap<MemberKey, BTreeSet<Timestamp>>;
 
-impl Terms {
+impl RetentionRule {
     pub fn of(schedule: &SnapshotSchedule) -> Self {
         Self { count: schedule.retain_count, window: schedule.interval() * schedule.retain_count, age: None }
     }
 
-    /// What DLM has kept for sure if its terms have changed from these to others at an unknown time.
+    /// What DLM has kept for sure if its rule has changed from this one to another at an unknown time.
     pub fn lower(self, other: Self) -> Self {
         Self { count: self.count.min(other.count), window: self.window.min(other.window), age: self.age.min(other.age) }
     }
@@ -114,7 +116,7 @@ impl Terms {
 impl Ledger {
     /// The runs of all schedules.
     pub fn runs(&self) -> impl Iterator<Item = (ScheduleKind, Timestamp, &Run)> {
-        self.books.iter().flat_map(|(kind, book)| book.runs.iter().map(|(at, run)| (*kind, *at, run)))
+        self.logs.iter().flat_map(|(kind, log)| log.runs.iter().map(|(at, run)| (*kind, *at, run)))
     }
 
     /// The snapshots that are still promised, and not known to be gone.
@@ -125,34 +127,34 @@ impl Ledger {
 
     /// Drops the runs whose promises have ended, and those from before a deletion that a person has accepted.
     pub fn expire(&mut self, now: Timestamp, deleted_at: Option<Timestamp>) {
-        for book in self.books.values_mut() {
-            book.runs.retain(|at, run| run.until >= now && Some(*at) > deleted_at);
+        for log in self.logs.values_mut() {
+            log.runs.retain(|at, run| run.until >= now && Some(*at) > deleted_at);
         }
     }
 
     /// Forgets the runs that were missed until a time.
     pub fn forget_missed(&mut self, until: Timestamp) {
-        let runs = self.books.values_mut().flat_map(|book| book.runs.range_mut(..=until));
+        let runs = self.logs.values_mut().flat_map(|log| log.runs.range_mut(..=until));
         runs.for_each(|(_, run)| run.missed.clear());
     }
 
-    /// Drops the oldest runs of the longer book until a record has room for the ledger.
+    /// Drops the oldest runs of the longer log until a record has room for the ledger.
     pub fn shorten_to_fit(&mut self) {
         while !fits(self)
-            && let Some(book) = self.books.values_mut().max_by_key(|book| book.runs.len())
-            && let Some(first_kept) = book.runs.keys().nth(book.runs.len() / 10 + 1).copied()
+            && let Some(log) = self.logs.values_mut().max_by_key(|log| log.runs.len())
+            && let Some(first_kept) = log.runs.keys().nth(log.runs.len() / 10 + 1).copied()
         {
-            book.runs = book.runs.split_off(&first_kept);
+            log.runs = log.runs.split_off(&first_kept);
         }
     }
 }
 
-impl Book {
-    pub fn new(terms: Terms, timetable: &Timetable) -> Self {
+impl RunLog {
+    pub fn new(rule: RetentionRule, timetable: &Timetable) -> Self {
         let Timetable { schedule: SnapshotSchedule { interval_hours, start_time, .. }, due_from, .. } = *timetable;
         let times_since = Some(timetable.times_since);
         Self {
-            terms,
+            rule,
             interval_hours,
             start_time,
             due_from,
@@ -166,7 +168,7 @@ impl Book {
     /// The schedule as an audit has last seen it.
     pub fn schedule(&self, kind: ScheduleKind) -> SnapshotSchedule {
         let Self { interval_hours, start_time, .. } = *self;
-        SnapshotSchedule { name: kind.name(), interval_hours, start_time, retain_count: self.terms.count }
+        SnapshotSchedule { name: kind.name(), interval_hours, start_time, retain_count: self.rule.count }
     }
 
     /// Notes which promised snapshots are gone. `state` is that of a snapshot, or `None` if EC2 doesn't have it.
@@ -180,11 +182,17 @@ impl Book {
         }
     }
 
-    /// Records the snapshots that exist, and ends the promises that these terms don't keep.
-    pub fn add(&mut self, listed: &[ListedSnapshot], terms: Terms, timetable: &Timetable, now: Timestamp) -> Taken {
+    /// Records the snapshots that exist, and ends the promises that this rule doesn't keep.
+    pub fn add(
+        &mut self,
+        listed: &[ListedSnapshot],
+        rule: RetentionRule,
+        timetable: &Timetable,
+        now: Timestamp,
+    ) -> Taken {
         let mut recorded = HashMap::new();
         for (at, run) in &mut self.runs {
-            run.until = if terms.age.is_none() { run.until.min(*at + terms.window) } else { run.until };
+            run.until = if rule.age.is_none() { run.until.min(*at + rule.window) } else { run.until };
             recorded.extend(run.snapshots.keys().map(|id| (id.clone(), *at)));
         }
         // The age that a schedule had before a change is unknown, but DLM has kept its oldest snapshot for this long.
@@ -195,11 +203,11 @@ impl Book {
             let ListedSnapshot { snapshot, member, .. } = *found;
             let known_run = recorded.get(&snapshot.id).copied();
             let at = known_run.unwrap_or_else(|| self.run_of(snapshot, timetable));
-            let kept = match terms.age {
+            let kept = match rule.age {
                 Some(age) if snapshot.started < timetable.changed_at => {
                     age.min(oldest + snapshot.started.duration_since(at))
                 }
-                age => age.unwrap_or(terms.window),
+                age => age.unwrap_or(rule.window),
             };
             if known_run.is_none() && !(found.can_be_promised && at + kept >= now) {
                 unrecorded.push((member, at));
@@ -207,7 +215,7 @@ impl Book {
                 continue;
             }
             let run = self.runs.entry(at).or_default();
-            if run.snapshots.is_empty() || found.is_of_present_policy && terms.age.is_none() {
+            if run.snapshots.is_empty() || found.is_of_present_policy && rule.age.is_none() {
                 run.until = at + kept;
             }
             run.snapshots.entry(snapshot.id.clone()).or_insert_with(|| member.clone());
@@ -218,8 +226,8 @@ impl Book {
             }
             run.missed.retain(|member| taken.get(member).is_none_or(|runs| !runs.contains(at)));
         }
-        if terms.age.is_none() {
-            self.keep_newest(terms.count as usize, unrecorded);
+        if rule.age.is_none() {
+            self.keep_newest(rule.count as usize, unrecorded);
         }
         taken
     }
@@ -247,7 +255,7 @@ impl Book {
         });
     }
 
-    /// Adds to a timetable what this book knows of the time before its change.
+    /// Adds to a timetable what this log knows of the time before its change.
     pub fn with_past(&self, timetable: Timetable) -> Timetable {
         let SnapshotSchedule { interval_hours, start_time, .. } = timetable.schedule;
         if (self.interval_hours, self.start_time) != (interval_hours, start_time) {
@@ -269,12 +277,12 @@ impl Book {
     /// Notes that a run was due for a member, and has left no snapshot that exists.
     ///
     /// A change never excuses two runs in a row, or one each night would hide that there are no snapshots.
-    pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, duty: Duty, terms: Terms) {
+    pub fn note_lack(&mut self, at: Timestamp, member: &MemberKey, expectation: Expectation, rule: RetentionRule) {
         let is_second = self.runs.range(..at).next_back().is_some_and(|(_, run)| run.missed.contains(member));
-        let run = self.runs.entry(at).or_insert_with(|| Run { until: at + terms.window, ..Run::default() });
+        let run = self.runs.entry(at).or_insert_with(|| Run { until: at + rule.window, ..Run::default() });
         if !run.snapshots.values().contains(member) {
             run.missed.insert(member.clone());
-            run.excused.extend((duty == Duty::Excused && !is_second).then(|| member.clone()));
+            run.excused.extend((expectation == Expectation::Excused && !is_second).then(|| member.clone()));
         }
     }
 
@@ -294,6 +302,6 @@ impl Book {
     pub fn close(&mut self, timetable: &Timetable, now: Timestamp) {
         let judged_until = self.judged_until.max(timetable.schedule.due_run(now));
         let (runs, outages) = (mem::take(&mut self.runs), mem::take(&mut self.outages));
-        *self = Self { judged_until, runs, outages, ..Self::new(self.terms, timetable) };
+        *self = Self { judged_until, runs, outages, ..Self::new(self.rule, timetable) };
     }
 }

@@ -67,7 +67,7 @@ pub struct Timetable {
 
 /// What DLM had to do at the time of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum Expectation {
     Owed,
     /// The run was scheduled, but the policy has just changed.
     Excused,
@@ -100,16 +100,16 @@ impl Timetable {
     }
 
     /// Whether a run was due.
-    pub fn duty(&self, run: Timestamp) -> Duty {
+    pub fn expectation(&self, run: Timestamp) -> Expectation {
         let was_owed_before =
             self.earlier_due_from.is_some_and(|from| from <= run && run + STARTED_WITHIN < self.changed_at);
         let is_at_start_time = SnapshotSchedule { interval_hours: 24, ..self.schedule }.latest_run(run) == run;
         if run >= self.due_from || was_owed_before {
-            Duty::Owed
+            Expectation::Owed
         } else if run > self.times_since && (is_at_start_time || run <= self.changed_at) {
-            Duty::Excused
+            Expectation::Excused
         } else {
-            Duty::Unscheduled
+            Expectation::Unscheduled
         }
     }
 
@@ -121,7 +121,7 @@ impl Timetable {
 
     /// The latest run that must have taken its snapshots by now. `None` if DLM owes none since the change.
     pub fn due_run(&self, now: Timestamp) -> Option<Timestamp> {
-        self.past_runs(now).next().filter(|run| self.duty(*run) == Duty::Owed)
+        self.past_runs(now).next().filter(|run| self.expectation(*run) == Expectation::Owed)
     }
 
     /// The first run that DLM owes after a moment.
@@ -160,12 +160,12 @@ mod tests {
         let time = |text: &str| format!("2026-11-{text}:00Z").parse::<Timestamp>().unwrap();
         // The policy was modified on the 20th at 06:05.
         for (interval_hours, has_same_times, run, expected) in [
-            (24, true, "19T06:00", Duty::Owed),
-            (24, true, "20T06:00", Duty::Excused),
-            (24, false, "20T06:00", Duty::Unscheduled),
-            (24, false, "21T06:00", Duty::Excused),
-            (24, false, "22T06:00", Duty::Owed),
-            (6, true, "20T12:00", Duty::Unscheduled),
+            (24, true, "19T06:00", Expectation::Owed),
+            (24, true, "20T06:00", Expectation::Excused),
+            (24, false, "20T06:00", Expectation::Unscheduled),
+            (24, false, "21T06:00", Expectation::Excused),
+            (24, false, "22T06:00", Expectation::Owed),
+            (6, true, "20T12:00", Expectation::Unscheduled),
         ] {
             let schedule =
                 SnapshotSchedule { name: "", interval_hours, start_time: read_time("06:00").unwrap(), retain_count: 9 };
@@ -173,7 +173,7 @@ mod tests {
             if has_same_times {
                 (timetable.times_since, timetable.earlier_due_from) = (time("01T00:00"), Some(time("01T06:00")));
             }
-            assert_eq!(timetable.duty(time(run)), expected, "{interval_hours} {has_same_times} {run}");
+            assert_eq!(timetable.expectation(time(run)), expected, "{interval_hours} {has_same_times} {run}");
         }
     }
 
