@@ -1,6 +1,10 @@
 //! Checks, and the state store.
 
+use etcd_backup_core::schedule::Outcome;
+use etcd_backup_core::state_store::{Keys, ListedKeys};
+
 use super::*;
+use crate::read::replica::Replica;
 
 #[test]
 fn clusters_that_could_not_be_restored() {
@@ -147,4 +151,51 @@ fn advice_on_backups() {
     aws ec2 create-tags --region eu-west-2 --resources snap-main-a-22-06-30 snap-events-a-22-06-30 snap-main-b-22-06-30 snap-events-b-22-06-30 snap-main-c-22-06-30 snap-events-c-22-06-30 --tags '[{"Key":"SnapshotCreator","Value":"DLM"}]'
     More: etcd-backup explain snapshot_tag_wrong
     "#);
+}
+
+#[test]
+fn a_temporary_failure_to_lock_is_a_finding_after_two_hours() {
+    for (since, is_temporary, expected) in
+        [("22T05:30", true, ""), ("22T05:29", true, "lock_failed"), ("22T07:20", false, "lock_failed")]
+    {
+        let found = found(|account| {
+            let mut run = DailyRun { began_at: time("22T05:00"), ..DailyRun::default() };
+            run.jobs[Job::Lock].begin(time(since));
+            run.jobs[Job::Lock].end(Outcome::Failed { why: "no".to_owned(), is_temporary }, time(since));
+            records(account).daily_run.add(run);
+        });
+        assert_eq!(found, expected, "{since}");
+    }
+}
+
+#[test]
+fn the_replica_may_be_two_hours_behind() {
+    for (latest, expected) in [(Some("22T05:15"), ""), (Some("22T05:14"), "replica_stale"), (None, "replica_stale")] {
+        let found = found(|account| {
+            let files = ["2026-11-22T07:15:00Z-000042/_etcd_backup.meta", CREATED, SPEC];
+            let folder = S3Prefix::parse("s3://replica/k8s").unwrap();
+            add_backup_store(account, files.map(str::to_owned).into()).found_in =
+                vec![S3Prefix::parse("s3://store").unwrap()];
+            let replica = Replica { folder, latest_backup: latest.map(time), files: Some(Vec::new()) };
+            account.replicas.insert("k8s".into(), Ok(replica));
+        });
+        assert_eq!(found, expected, "{latest:?}");
+    }
+}
+
+#[test]
+fn a_missing_keyset_may_not_be_accepted_while_the_cluster_lacks_its_data() {
+    for (lost, is_offered) in [(&[][..], true), (&["vol-main"], false)] {
+        let audit = audit_after(|account| {
+            lose(account, lost);
+            let store = add_backup_store(account, [CREATED, SPEC].map(str::to_owned).into());
+            let folders = BTreeSet::from(["kubernetes-ca".to_owned()]);
+            store.found_in = vec![S3Prefix::parse("s3://store").unwrap()];
+            store.keys =
+                Keys::Listed(ListedKeys { folders, written_at: Some(time("01T00:00")), ..ListedKeys::default() });
+            records(account).stored_keysets.folders = ["kubernetes-ca", "old-ca"].map(str::to_owned).into();
+        });
+        let finding = audit.findings.iter().find(|finding| matches!(finding.cause, Cause::Keyset(_))).unwrap();
+        assert_eq!(finding.next_step.to_string().contains("etcd-backup accept"), is_offered, "{lost:?}");
+    }
 }

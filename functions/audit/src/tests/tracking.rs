@@ -126,6 +126,24 @@ fn the_ledger_tells_each_gap_once() {
 }
 
 #[test]
+fn a_deletion_is_critical_if_it_takes_most_daily_snapshots() {
+    // The ledger has the runs from the 9th to the 22nd.
+    for (before, expected) in [("16T00:00", "retention wrong"), ("17T00:00", "retention wrong!")] {
+        let mut days = Days::new(true);
+        remove_before(&mut days.account, "vol-main-a", SCHEDULE_NAME, before);
+        assert_eq!(days.audits(2).told().split(", ").max(), Some(expected), "{before}");
+    }
+}
+
+#[test]
+fn a_missing_policy_explains_missing_snapshots() {
+    let mut days = Days::new(false);
+    days.account.policies.ours.clear();
+    days.now += SignedDuration::from_hours(48);
+    assert_eq!(days.audits(3).told(), "policy missing!");
+}
+
+#[test]
 fn a_deadline_only_ends_with_a_snapshot() {
     for (mornings, expected) in [
         ("tt", "|"),

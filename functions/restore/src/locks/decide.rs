@@ -212,7 +212,7 @@ impl Lockable<'_> {
 
 #[cfg(test)]
 mod tests {
-    use etcd_backup_core::backup::{BackupMetadata, Verification};
+    use etcd_backup_core::backup::{Accepted, BackupMetadata, Verification};
     use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock};
 
     use super::*;
@@ -225,9 +225,9 @@ mod tests {
     /// `A` and `B` are good and belong to the Kubernetes cluster with this id, and `a` has data that is 10 days old.
     /// `H` is an hourly `A`. `x` is damaged, `?` was never read, `p` is pending, and `-` doesn't exist.
     ///
-    /// `facts` are words: the days of the retention; `kept`, if that was two days ago; and a lock of `0-0` or
-    /// `0-1` that began yesterday, as in `0-1:governance:7`.
-    fn step(members: &str, facts: &str) -> String {
+    /// `facts` are words: the days of the retention; `kept`, for a long lock of two days ago; `accepted`, if `A` is the
+    /// accepted cluster; and a lock of `0-0` or `0-1` that began yesterday, as in `0-1:governance:7`.
+    fn with_lockable<T>(members: &str, facts: &str, ask: impl FnOnce(&Lockable) -> T) -> T {
         let mut backups = Backups::default();
         let mut daily = BTreeSet::new();
         for (member, letters) in (0..).zip(members.split(' ')) {
@@ -252,8 +252,13 @@ mod tests {
                 backups.known.extend(verification.map(|verification| (id.clone(), verification)));
                 daily.extend((letter != 'H').then(|| id.clone()));
                 let source = Source::Volume(member.to_string().into());
-                backups.add(vec![Backup { id, at, source, member: None, is_pending: letter == 'p' }]);
+                let member = facts.contains("accepted").then(|| member.to_string().into());
+                backups.add(vec![Backup { id, at, source, member, is_pending: letter == 'p' }]);
             }
+        }
+        if facts.contains("accepted") {
+            let data = BackupMetadata { kubernetes_id: Some("1".to_owned()), ..BackupMetadata::default() };
+            backups.accepted = Some(Accepted::new(NOW - days(30), &data));
         }
         let since = NOW - days(1);
         let lock = |fact: &str| {
@@ -271,14 +276,18 @@ mod tests {
             mode: LockMode::Governance,
             now: NOW,
         };
-        match lockable.next_step() {
+        ask(&lockable)
+    }
+
+    fn step(members: &str, facts: &str) -> String {
+        with_lockable(members, facts, |lockable| match lockable.next_step() {
             LockStep::Read(backup) => format!("read {}", backup.id),
             LockStep::DailyLock { snapshot, days } => format!("{snapshot}:{}:{days}", lockable.mode),
             LockStep::LongLock { snapshot, mode } => format!("{snapshot}:{mode}:{LONG_LOCK_DAYS}"),
             LockStep::AlreadyLongLocked(snapshot) => format!("{snapshot} is kept"),
             LockStep::NoneGood(_) => "none is good".to_owned(),
             LockStep::Nothing => "nothing".to_owned(),
-        }
+        })
     }
 
     #[test]
@@ -310,6 +319,30 @@ mod tests {
     }
 
     #[test]
+    fn one_long_lock_lasts_for_an_outage_of_dlm_unless_the_data_is_lost() {
+        for (members, facts, days_since_dlm, expected) in [
+            ("A A A", "accepted kept", 3, true),
+            ("A A A", "accepted", 3, false),
+            ("A A A", "accepted kept", 1, false),
+            ("x A A", "accepted kept", 3, true),
+            ("x x A", "accepted kept", 3, false),
+            ("B B A", "accepted kept", 3, false),
+        ] {
+            let found = with_lockable(members, facts, |it| it.has_lock_for_outage(Some(NOW - days(days_since_dlm))));
+            assert_eq!(found, expected, "{members}, {facts}, {days_since_dlm}");
+        }
+        // Only kops has seen the new etcd.
+        let by_kops = with_lockable("-A -A -A", "accepted kept", |it| {
+            let (mut backups, id) = (it.backups.clone(), BackupId::Snapshot("kops".into()));
+            let data = BackupMetadata { kubernetes_id: Some("2".to_owned()), ..BackupMetadata::default() };
+            backups.known.insert(id.clone(), Verification::Good(data));
+            backups.add(vec![Backup { id, at: NOW, source: Source::StateStore, member: None, is_pending: false }]);
+            Lockable { backups: &backups, ..*it }.has_lock_for_outage(None)
+        });
+        assert!(!by_kops);
+    }
+
+    #[test]
     fn after_a_loss_the_last_good_snapshot_is_locked_once() {
         for (members, facts, expected) in [
             // The volumes are lost.
@@ -329,6 +362,7 @@ mod tests {
             ("xA aa", "", "0-1:governance:90"),
             ("BA aa", "", "0-1:governance:90"),
             ("aa aa", "", "0-0:governance:7"),
+            ("xa aa", "", "1-0:governance:90"),
             // Without an accepted cluster, only the last week is compared.
             ("BBBBBBBBBA", "", "0-0:governance:7"),
             // No lock gets shorter or weaker.

@@ -148,6 +148,40 @@ fn a_warning_holds_a_plan_if_there_is_better_data_or_the_cluster_may_not_start()
     assert_eq!(hold(&example::event(), created_after_copy), "OlderCopies");
 }
 
+/// The chosen backup is of `main-a`, from 06:00.
+#[test]
+fn newer_backups_that_cannot_be_used_hold_a_plan() {
+    /// `b 06:40 !` is a snapshot of `main-b` from 06:40 that can't be read. `x` is damaged, `?` is unread and `+` is good.
+    /// `n` is a later volume of the member `a`.
+    fn with(steps: &str, situation: &mut Situation) {
+        let DataSource::Backup(_, data) = &mut situation.source else { panic!() };
+        data.metadata.data_at = time("06:00");
+        for step in steps.split_terminator(", ") {
+            let (who, at, found) = step.split(' ').collect_tuple().unwrap();
+            let id = BackupId::Snapshot(step.into());
+            situation.backups.known.extend(match found {
+                "!" => Some((id.clone(), Verification::Unreadable(String::new().into()))),
+                "x" => Some((id.clone(), Verification::Damaged(String::new().into()))),
+                "+" => Some((id.clone(), Verification::Good(BackupMetadata::default()))),
+                _ => None,
+            });
+            let (source, member) = (Source::Volume(format!("main-{who}").into()), Some(who.replace('n', "a").into()));
+            situation.backups.add(vec![Backup { id, at: time(at), source, member, is_pending: false }]);
+        }
+    }
+    for (steps, expected) in [
+        ("a 06:00 +", ""),
+        ("a 06:00 +, b 06:01 !", ""),
+        ("a 06:00 +, b 06:40 !", "UnreadBackups"),
+        ("a 06:00 +, b 06:40 x", ""),
+        ("a 06:00 +, a 07:01 x", "Damaged"),
+        ("a 06:00 +, n 07:01 x", ""),
+        ("a 06:00 +, b 09:00 ?", "ClockBehind"),
+    ] {
+        assert_eq!(hold(&example::event(), |it| with(steps, it)).split(':').next().unwrap(), expected, "{steps}");
+    }
+}
+
 #[test]
 fn a_survivor_needs_a_snapshot_from_after_etcd_stopped() {
     /// `c 06:30 06:20` is a snapshot of `main-c` from 06:30 with Leases of 06:20. `k` is kops. `-` has no Leases, `?`

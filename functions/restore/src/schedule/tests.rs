@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_backup_core::backup::{Accepted, BackupError};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::restore::{Check, Plan, Stage};
+use etcd_backup_core::restore::{Check, Plan, Stage, Warning};
 use etcd_backup_core::schedule::Outcome;
 use etcd_backup_core::settings::Settings;
 
@@ -132,6 +132,14 @@ impl Example {
         self.in_ec2().volumes[..count].iter_mut().for_each(|volume| volume.attachment = None);
     }
 
+    fn leave_volumes(&mut self) {
+        self.cluster.records.drills.entries[0].warnings.push(Warning::NotDeleted(Default::default(), None));
+    }
+
+    fn postpone_read_and_review(&mut self) {
+        (self.run().reviewed_at, self.run().jobs[Job::Read].wanted_at) = (self.now, Some(self.now + MINUTE));
+    }
+
     fn restore(&mut self, stage: Stage) {
         self.cluster.records.restores.entries = vec![Restore { stage, ..Restore::new(plan(), self.now) }];
     }
@@ -214,6 +222,7 @@ fn a_change_between_two_reviews() {
         (Example::restored_elsewhere, "LookForBackup"),
         (|it| (it.restored_elsewhere(), it.newest_backup_at = Some(time("07:59"))).1, "LookForBackup Review"),
         (|it| (it.restored_elsewhere(), it.now = time("08:04"), it.run().reviewed_at = it.now).2, "LookForBackup"),
+        (|it| (it.restored_elsewhere(), it.now = time("08:22"), it.postpone_read_and_review()).2, ""),
         // A read or a review asks for a check.
         (|it| (it.now, it.surprised) = (time("08:05"), vec![Job::Review]), "Review Check"),
         (|it| (it.now, it.surprised) = (time("08:13"), vec![Job::Read]), "Read Check Review"),
@@ -246,12 +255,28 @@ fn the_times_of_the_next_days() {
         (|it| it.cluster.records.drills.entries.clear(), "Drill", 2, "23T07:00"),
         (|it| (it.settings.drill_interval_days, it.refusal) = (1, denied()), "Drill", 2, ""),
         (|it| (it.settings.drill_interval_days, it.in_ec2().is_off) = (1, true), "Drill", 2, ""),
+        (|it| (it.settings.drill_interval_days = 1, it.leave_volumes()).1, "Drill", 2, ""),
         (|it| it.in_ec2().is_stopped = true, "CleanUp", 1, ""),
         (|it| it.failing = vec![Job::Lock], "Lock", 1, "23T07:00 23T07:10 23T07:20 23T07:30 23T07:45"),
         // A cluster that is gone gets one long lock.
         (|it| it.cluster.in_ec2 = None, "Lock", 5, "25T07:52"),
         (|it| (it.cluster.in_ec2, it.run().is_off) = (None, true), "Lock", 5, ""),
+        (
+            |it| (it.cluster.in_ec2, it.cluster.records.accepted) = (None, Some(Accepted::deletion(it.now))),
+            "Lock",
+            5,
+            "",
+        ),
         (|it| (it.cluster.in_ec2, it.now) = (None, it.now + DAY * 89), "DeleteRecords", 2, "20T07:53"),
+        (
+            |it| {
+                (it.cluster.in_ec2, it.now, it.cluster.records.are_restores_unreadable) =
+                    (None, it.now + DAY * 89, true)
+            },
+            "DeleteRecords",
+            2,
+            "",
+        ),
     ];
     for (number, (change, work, days, expected)) in cases.into_iter().enumerate() {
         let mut example = Example::running();
