@@ -33,12 +33,16 @@ def counted_units(aws: Aws) -> Iterator[Units]:
     """A read costs a unit for each 4 KB, or half if it isn't consistent. A write costs one for each KB of its item."""
     units, answer_of = Units(), aws._answer
 
+    def ask(call: Call, operation: str, request: dict[str, Any]) -> Any:
+        body = json.dumps(request).encode()
+        changed = {"x-amz-target": f"DynamoDB_20120810.{operation}", "content-length": str(len(body))}
+        again = replace(call.request, headers=call.request.headers | changed, body=body)
+        return json.loads(answer_of(read_call(again, call.at)).body)
+
     def stored_size(call: Call, request: dict[str, Any]) -> int:
         key = request.get("Key") or {name: it for name, it in request["Item"].items() if name in ("day", "cluster")}
-        body = json.dumps({"TableName": request["TableName"], "Key": key, "ConsistentRead": True}).encode()
-        headers = call.request.headers | {"x-amz-target": "DynamoDB_20120810.GetItem", "content-length": str(len(body))}
-        found = answer_of(read_call(replace(call.request, headers=headers, body=body), call.at))
-        return size_of(json.loads(found.body).get("Item", {}))
+        found = ask(call, "GetItem", {"TableName": request["TableName"], "Key": key, "ConsistentRead": True})
+        return size_of(found.get("Item", {}))
 
     def count(call: Call, *permissions: Any) -> Answer:
         if call.service != "dynamodb" or call.access_key_id == aws.access_key_id:
@@ -49,6 +53,10 @@ def counted_units(aws: Aws) -> Iterator[Units]:
         answer = answer_of(call, *permissions)
         if is_read:
             found = json.loads(answer.body)
+            if call.operation == "Scan":
+                # A scan costs as much as the whole items, whichever attributes it asks for.
+                whole = request.keys() - {"ProjectionExpression", "ExpressionAttributeNames"}
+                found = ask(call, "Scan", {name: request[name] for name in whole})
             size = sum(map(size_of, found.get("Items", [found.get("Item", {})])))
             units.read += max(ceil(size / 4096), 1) * (1 if request.get("ConsistentRead") else 0.5)
         else:
