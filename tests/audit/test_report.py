@@ -139,6 +139,7 @@ def test_it_has_the_clusters_that_are_gone_and_names_the_excluded_ones(aws):
     ]
     stack.run(minutes=15)
     weekly = aws.messages[-1]
+    assert "prune" not in weekly["message"]
     assert "NOT good" in weekly["subject"] and "gone.io: NOT good, deleted" in weekly["message"]
     assert "NEVER RESTORED" in weekly["message"] and "resolved" not in weekly["message"]
     assert "Excluded by the tag etcd-backup=off: off.io" in weekly["message"]

@@ -205,6 +205,7 @@ class Cluster:
         etcd: str = "3.5.21",
         backup_store: str | None = None,
         more: dict[str, Any] | None = None,
+        retention_days: int | None = None,
         **member: Any,
     ) -> None:
         """Writes cluster-completed.spec, with the members and volumes of the cluster's configuration.
@@ -234,6 +235,8 @@ class Cluster:
             "kubernetesVersion": kubernetes,
             **(more or {}),
         }
+        for etcd_cluster in spec["etcdClusters"] if retention_days else ():
+            etcd_cluster["manager"] = {"backupRetentionDays": retention_days}
         cluster = {
             "apiVersion": "kops.k8s.io/v1alpha2",
             "kind": "Cluster",

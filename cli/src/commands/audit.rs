@@ -31,8 +31,8 @@ pub struct Arguments {
 pub async fn run(arguments: Arguments, client: &Client<'_>) -> Result<Exit, Failure> {
     let failures = check(&arguments.cluster, client).await;
     let event = json!({"clusters": arguments.cluster, "alert": false});
-    let response: Audit = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
-    client.ui.audit(&response);
+    let mut response: Audit = client.during("Auditing the backups", client.call(Function::Audit, event)).await?;
+    client.ui.audit(&mut response);
     if arguments.replica.is_some() && !client.is_local() {
         client
             .ui

@@ -28,7 +28,7 @@ const PAGES: [(&str, &[Topic]); 4] = [
     ),
     (
         "Guides",
-        pages!("guides": "install", "deploy", "monitoring", "report", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
+        pages!("guides": "install", "deploy", "monitoring", "retention", "report", "migrate-from-terraform", "kms", "look-into-backups", "etcdctl", "costs",
             "security", "disaster-recovery", "acceptance", "uninstall"),
     ),
     (

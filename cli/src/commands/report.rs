@@ -1,7 +1,5 @@
 //! `etcd-backup report`
 
-use std::collections::BTreeSet;
-
 use audit::{Day, Report};
 use clap::Args;
 use etcd_backup_core::format::sanitize;
@@ -29,6 +27,23 @@ const FIELDS: [&str; 12] = [
     "locked_until",
     "lost_snapshots",
     "deleted_root_snapshots",
+];
+/// Those that follow the lists.
+const LATER_FIELDS: [&str; 14] = [
+    "warnings",
+    "critical_findings",
+    "snapshot_retention_days",
+    "kops_retention_days",
+    "oldest_backup",
+    "checked_backup",
+    "checked_backup_bytes",
+    "encrypted",
+    "replica_age_minutes",
+    "longest_backup_gap_minutes",
+    "longest_audit_gap_minutes",
+    "deletion_accepted_at",
+    "deletion_accepted_by",
+    "no_record_reason",
 ];
 
 #[derive(Args)]
@@ -59,7 +74,7 @@ pub async fn run(Arguments { cluster, from, to }: Arguments, client: &Client<'_>
         while let Some(event) = report.next_event.take() {
             report.join(client.call(Function::Audit, event).await?);
         }
-        Ok::<_, Failure>(report.completed(&BTreeSet::new()))
+        Ok::<_, Failure>(report.completed(&cluster.iter().map(ToString::to_string).collect()))
     };
     let report = client.during("Reading the journal", read).await?;
     if client.ui.format == Format::Csv {
@@ -74,22 +89,30 @@ pub async fn run(Arguments { cluster, from, to }: Arguments, client: &Client<'_>
 fn as_csv(report: &Report) -> String {
     let row = |day: &Day| {
         let fields = json!(day);
-        let plain = FIELDS.map(|name| match &fields[name] {
-            Value::Null => String::new(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        });
+        let cell = |name: &str| text_of(&fields[name]);
         let of_account = report.account_incidents.iter().filter(|incident| incident.was_open_on(day.day));
         let lists =
             [day.restores.iter().join(" | "), day.incidents.iter().join(" | "), of_account.format(" | ").to_string()];
-        chain!(plain, lists).map(|cell| without_formula(&cell)).collect_vec()
+        let whose = [report.origin.account.clone(), report.origin.region.clone()];
+        let cells = chain!(FIELDS.map(cell), lists, whose, LATER_FIELDS.map(cell), [day.drills.iter().join(" | ")]);
+        cells.map(|cell| without_formula(&cell)).collect_vec()
     };
-    let heading = chain!(FIELDS, ["restores", "incidents", "account_incidents"]).map(str::to_owned).collect_vec();
+    let others = ["restores", "incidents", "account_incidents", "account", "region"];
+    let heading = chain!(FIELDS, others, LATER_FIELDS, ["drills"]).map(str::to_owned).collect_vec();
     let mut table = csv::Writer::from_writer(Vec::new());
     for row in chain!([heading], report.days.iter().map(row)) {
         table.write_record(row).expect("all rows have the same length, and memory takes any write");
     }
     String::from_utf8_lossy(&table.into_inner().unwrap_or_default()).into_owned()
+}
+
+fn text_of(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(text_of).join(" | "),
+        other => other.to_string(),
+    }
 }
 
 /// A spreadsheet would compute a cell that begins with one of these characters. Some also split a cell at a semicolon.

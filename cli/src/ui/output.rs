@@ -9,6 +9,7 @@ use etcd_backup_kubernetes::object::yaml;
 use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
+use terminal_size::{Width, terminal_size_of};
 
 use super::text::{fit, heading, indented, is_unsafe, safe};
 use super::{RED, Ui, YELLOW};
@@ -30,7 +31,9 @@ impl Ui {
     }
 
     /// Prints the result of an audit. On a terminal, each finding has a coloured heading, and is indented under it.
-    pub fn audit(&self, audit: &Audit) {
+    pub fn audit(&self, audit: &mut Audit) {
+        let width = terminal_size_of(io::stdout()).filter(|_| self.format == Format::Text);
+        audit.fit(width.map_or(usize::MAX, |(Width(columns), _)| columns.into()));
         if self.format != Format::Text || !io::stdout().is_terminal() || audit.paragraphs.is_empty() {
             return self.result(audit, &audit.text);
         }

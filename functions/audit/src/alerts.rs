@@ -3,7 +3,7 @@
 //! The messages are published before the records are saved. So one may come twice, but is never lost. The journal
 //! comes last, so that it stops no alert.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use etcd_backup_aws::function::{Invocation, is_from_aws};
@@ -12,14 +12,13 @@ use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::{AwsError, Error};
 use etcd_backup_records::{REPORT, Records, RecordsError};
 use itertools::Itertools;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::facts::Facts;
 use crate::memory::history::{AUDITED_EVERY, Incident};
-use crate::memory::journal::day_of;
 use crate::model::Subject;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
@@ -34,9 +33,11 @@ use crate::reports;
 use crate::rules::news::News;
 use crate::rules::{self, Results};
 use crate::track::Context;
+use etcd_backup_core::day::day_of;
 
 /// The audit's metrics, and the weekly report, wait no longer for the journal.
 const JOURNAL_AWAITED: Duration = Duration::from_secs(60);
+const REMINDED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 const NO_ANSWER: &str = "DynamoDB has not answered in time";
 
 /// What an audit sends. It is the field `alert` of an event.
@@ -65,10 +66,9 @@ impl TryFrom<Value> for Mode {
 }
 
 /// What an audit with [`Mode::Changes`] has done.
-#[derive(Clone, Copy)]
 pub struct Told {
-    /// The number of new critical findings that it has sent.
-    pub critical: usize,
+    /// The new critical findings that it has sent.
+    pub critical: Vec<Finding>,
     pub is_remembered: bool,
 }
 
@@ -123,7 +123,7 @@ impl Sender<'_> {
         let symptoms = self.results.symptoms.iter().filter(|finding| self.is_listed(finding)).cloned().collect_vec();
         let listed = rules::joined(&symptoms, &self.results.verdicts);
         // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
-        if !listed.is_empty() || unchecked::has_failed_call(context) {
+        if !symptoms.iter().all(|finding| self.was_just_sent(finding)) || unchecked::has_failed_call(context) {
             let mut worst = text::worst(&symptoms);
             let is_reminder = worst.all(|finding| self.was_sent(finding));
             self.publish(messages::alert(audit, &listed, is_reminder, self.invocation), audit).await?;
@@ -140,9 +140,9 @@ impl Sender<'_> {
         if [last, last.or(first_audit_at)].into_iter().any(|since| weekly::is_due(since, context.now)) {
             let is_confirmed =
                 !self.results.has_any_critical() || listed.iter().any(|one| one.severity == Severity::Critical);
-            let (days, all) = (weekly::days(context.now), BTreeSet::new());
-            let report = in_time(reports::read(self.aws, context.settings, days, &all, usize::MAX, context.now)).await;
-            self.publish(weekly::message(context, audit, report, is_confirmed, self.invocation), audit).await?;
+            let days = weekly::days(context.now);
+            let report = in_time(reports::read_whole(self.aws, context.settings, days, self.invocation)).await;
+            self.publish(weekly::message(audit, report, is_confirmed, self.invocation), audit).await?;
             (record.key, record.entries) = (REPORT.to_owned(), vec![context.now]);
             drop(self.records().save(&mut record).await);
         }
@@ -156,6 +156,14 @@ impl Sender<'_> {
     fn was_sent(&self, finding: &Finding) -> bool {
         let history = &self.context.account.memory.of(&finding.cluster).history;
         finding.keys().iter().any(|key| key.severity == finding.severity && history.has_sent(key))
+    }
+
+    /// Whether the daily list would repeat an alert of the last hour.
+    fn was_just_sent(&self, finding: &Finding) -> bool {
+        let (history, now) = (&self.context.account.memory.of(&finding.cluster).history, self.context.now);
+        let is_recent =
+            |key: &FindingKey| history.sent.iter().any(|sent| sent.key == *key && now <= sent.since + REMINDED_AFTER);
+        is_from_aws(&self.invocation.event) && self.was_sent(finding) && finding.keys().iter().any(is_recent)
     }
 
     /// Whether the list of all findings has one.
@@ -195,7 +203,8 @@ impl Sender<'_> {
             incidents.insert(subject.clone(), Incidents { past, open, is_sent });
         }
         let mut critical = self.send_findings(|subject, key| new[subject].contains(key), audit, incidents).await?;
-        for alert in messages::last_alerts(context, audit, &ended, self.invocation) {
+        let notice = messages::lower_retention(context, self.invocation);
+        for alert in messages::last_alerts(context, audit, &ended, self.invocation).into_iter().chain(notice) {
             self.publish(alert, audit).await?;
         }
         let failures = BTreeMap::from_iter(context.account.memory.save(self.records(), notes).await);
@@ -203,18 +212,18 @@ impl Sender<'_> {
             let is_unsaved =
                 |subject: &_, key: &_| failures.contains_key(subject) && unconfirmed[subject].contains(key);
             note_repetition(error, audit);
-            critical += self.send_findings(is_unsaved, audit, incidents).await?;
+            critical.extend(self.send_findings(is_unsaved, audit, incidents).await?);
         }
         Ok(Told { critical, is_remembered: failures.is_empty() })
     }
 
-    /// Sends one message with these findings, if there are any. Returns how many are critical.
+    /// Sends one message with these findings, if there are any. Returns the critical ones.
     async fn send_findings(
         &self,
         is_sent: impl Fn(&Subject, &FindingKey) -> bool,
         audit: &mut Audit,
         incidents: &mut BTreeMap<Subject, Incidents>,
-    ) -> Result<usize, AwsError> {
+    ) -> Result<Vec<Finding>, AwsError> {
         let symptoms = self.results.symptoms.iter().filter_map(|symptom| {
             // A finding with several events is only as severe as the new ones.
             let new = symptom.keys().into_iter().filter(|key| is_sent(&symptom.cluster, key));
@@ -223,7 +232,7 @@ impl Sender<'_> {
         let symptoms = symptoms.collect_vec();
         let findings = rules::joined(&symptoms, &self.results.verdicts);
         if findings.is_empty() {
-            return Ok(0);
+            return Ok(findings);
         }
         let sent = self.publish(messages::alert(audit, &findings, false, self.invocation), audit).await;
         for symptom in symptoms.iter().filter(|symptom| symptom.severity == Severity::Critical) {
@@ -231,7 +240,7 @@ impl Sender<'_> {
             own.open.get_or_insert(Incident::new(self.context.now)).add(&symptom.key());
             own.is_sent |= sent.is_ok();
         }
-        sent.map(|()| findings.iter().filter(|finding| finding.severity == Severity::Critical).count())
+        sent.map(|()| findings.into_iter().filter(|finding| finding.severity == Severity::Critical).collect())
     }
 
     async fn publish(&self, alert: Alert, audit: &mut Audit) -> Result<(), AwsError> {

@@ -42,6 +42,8 @@ pub struct Facts<'a> {
     pub deleted: BTreeMap<ClusterName, AuditedCluster<'a>>,
     /// The clusters that aren't audited, because somebody has switched that off.
     pub off: BTreeSet<ClusterName>,
+    /// Those of them that have neither volumes nor autoscaling groups any more.
+    pub off_and_gone: BTreeSet<ClusterName>,
     /// The snapshots that DLM will never delete, by volume.
     pub orphans: HashMap<&'a VolumeId, Vec<(&'a Snapshot, Orphan)>>,
     /// How many of these are past their retention and aren't locked, by cluster. A cluster without any is left out.
@@ -85,6 +87,11 @@ impl<'a> Facts<'a> {
             due_run: daily.due_run(now),
             clusters,
             deleted,
+            off_and_gone: off
+                .iter()
+                .filter(|(_, one)| one.volumes.is_empty() && one.desired_nodes.is_none())
+                .map(|(name, _)| name.clone())
+                .collect(),
             off: off.into_keys().collect(),
             expired_orphans: expired.filter_map(|(one, _)| one.tags.cluster()).counts(),
             orphans: orphans.into_iter().into_group_map_by(|(snapshot, _)| &snapshot.volume_id),

@@ -76,7 +76,7 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
         return Ok(Response::Widget(calendar::DOCUMENTATION.to_owned()));
     }
     if invocation.event.get("action").is_some() {
-        return Ok(Response::Report(reports::handle(&aws, &settings, &invocation.event, invocation.now).await?));
+        return Ok(Response::Report(reports::handle(&aws, &settings, &invocation).await?));
     }
     let event = parse(&invocation.event)?;
     let now = event.now.unwrap_or(invocation.now);
@@ -111,11 +111,13 @@ pub async fn handle(aws: Aws, settings: Settings, invocation: Invocation) -> Res
     if event.now.is_none() {
         let sender = alerts::Sender { aws: &aws, context: &context, results: &results, invocation: &invocation };
         let told = sender.send(event.alert, &mut audit).await?;
-        let newly_sent = told.map(|told| told.critical);
+        let newly_sent = told.as_ref().map(|told| &told.critical[..]);
         // Only CloudWatch reads these lines. They come last, so that the alarm NoAudit notices alerts that keep failing.
         // So that alarm also tells of an audit that is blind, or that can't remember for how long it has been.
-        let is_remembered = told.map_or(account.memory_failure.is_none(), |told| told.is_remembered);
-        if !settings.is_local() && (account.ec2_failure().is_none() && is_remembered || newly_sent > Some(0)) {
+        let is_remembered = told.as_ref().map_or(account.memory_failure.is_none(), |told| told.is_remembered);
+        if !settings.is_local()
+            && (account.ec2_failure().is_none() && is_remembered || newly_sent.is_some_and(|sent| !sent.is_empty()))
+        {
             for line in metrics::lines(&audit, event.clusters.is_empty(), newly_sent, Timestamp::now()) {
                 println!("{line}");
             }

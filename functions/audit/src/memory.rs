@@ -4,6 +4,7 @@ pub mod deadline;
 pub mod format_1;
 pub mod history;
 pub mod journal;
+pub mod kops_days;
 pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::memory::deadline::Deadline;
 use crate::memory::history::{History, Past};
+use crate::memory::kops_days::KopsDays;
 use crate::memory::source::KnownSource;
 use crate::model::Subject;
 
@@ -24,6 +26,8 @@ use crate::model::Subject;
 pub struct Notes {
     pub history: History,
     pub ledger: Ledger,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kops_days: Option<KopsDays>,
     pub deadlines: BTreeMap<MemberKey, Deadline>,
     #[serde(rename = "sights", default, skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<KnownSource>,

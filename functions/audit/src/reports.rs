@@ -4,24 +4,28 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 
 use etcd_backup_aws::Aws;
+use etcd_backup_aws::function::Invocation;
 use etcd_backup_core::bail;
 use etcd_backup_core::error::{Error, read_event};
+use etcd_backup_core::format::sanitize;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
 use futures::TryStreamExt;
+use itertools::Itertools;
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::memory::journal::{KEPT_DAYS, day_of, days};
-use crate::output::report::Report;
+use crate::memory::journal::KEPT_DAYS;
+use crate::output::report::{Origin, Report};
 use crate::read::journal::Journal;
+use etcd_backup_core::day::{day_of, days};
 
 const DAYS_BY_DEFAULT: i64 = 30;
-/// Lambda returns at most 6 MB. A day of a cluster needs up to 400 bytes, and about as many more for each incident,
-/// restore or failure in it.
-const ROWS_MAX: usize = 10_000;
+const SIMILAR_MAX: usize = 10;
+/// Lambda returns at most 6 MB.
+const BYTES_MAX: usize = 4_000_000;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,6 +35,9 @@ struct Event {
     to: Option<Date>,
     #[serde(default)]
     clusters: BTreeSet<ClusterName>,
+    /// Whether it is a `next_event`. Its clusters are known, even if its days lack them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    continued: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -40,44 +47,97 @@ enum Action {
 }
 
 /// The report on as many of the event's days as a response has room for.
-pub async fn handle(aws: &Aws, settings: &Settings, event: &Value, now: Timestamp) -> Result<Report, Error> {
-    let event: Event = read_event(event)?;
-    let (from, to) = period(event.from, event.to, day_of(now))?;
-    let named = event.clusters.iter().map(ToString::to_string).collect();
-    let mut report = read(aws, settings, (from, to), &named, ROWS_MAX, now).await?;
-    report.next_event =
-        (report.to < to).then(|| json!(Event { from: Some(report.to + 1.day()), to: Some(to), ..event }));
+pub async fn handle(aws: &Aws, settings: &Settings, invocation: &Invocation) -> Result<Report, Error> {
+    let (event, today): (Event, _) = (read_event(&invocation.event)?, day_of(invocation.now));
+    let (journal, (from, to)) = (journal(aws, settings)?, period(event.from, event.to, today)?);
+    let named = BTreeSet::from_iter(event.clusters.iter().map(ToString::to_string));
+    let mut until = to;
+    let mut report = loop {
+        let report = read(journal, (from, until), &named, BYTES_MAX, invocation).await?;
+        // The rows without a record only come with the last day.
+        if report.to == from || bytes_of(&report) <= BYTES_MAX * 5 / 4 {
+            break report;
+        }
+        until = from + ((report.to - from).get_days() / 2).days();
+    };
+    let is_recorded =
+        |name: &&ClusterName| report.days.iter().any(|day| day.cluster == name.as_str() && day.state.is_some());
+    let unrecorded = Vec::from_iter(event.clusters.iter().filter(|name| !event.continued && !is_recorded(name)));
+    if !unrecorded.is_empty() {
+        check_names(journal, &unrecorded, [(from, to), (today - 1.day(), today)]).await?;
+    }
+    let rest = Event { from: Some(report.to + 1.day()), to: Some(to), continued: true, ..event };
+    report.next_event = (report.to < to).then(|| json!(rest));
     Ok(report)
 }
 
-/// The report on these days, or on the first of them if it would have more rows.
-pub async fn read(
+/// The report on all clusters, however large it is.
+pub async fn read_whole(
     aws: &Aws,
     settings: &Settings,
-    (from, mut to): (Date, Date),
-    named: &BTreeSet<String>,
-    rows_max: usize,
-    now: Timestamp,
+    days: (Date, Date),
+    invocation: &Invocation,
 ) -> Result<Report, Error> {
+    read(journal(aws, settings)?, days, &BTreeSet::new(), usize::MAX, invocation).await
+}
+
+fn journal<'a>(aws: &'a Aws, settings: &'a Settings) -> Result<Journal<'a>, Error> {
     let Some(journal) = Journal::new(aws, settings) else {
         bail!(InvalidSetting, "Only a stack keeps a journal, and JOURNAL_TABLE names none. To see today, use audit.");
     };
-    let (mut pages, mut clusters, mut details) = (Vec::new(), named.clone(), 0);
+    Ok(journal)
+}
+
+/// The report on these days. It ends with the first one at which its records have more than `bytes_max`.
+async fn read(
+    journal: Journal<'_>,
+    (from, to): (Date, Date),
+    named: &BTreeSet<String>,
+    bytes_max: usize,
+    invocation: &Invocation,
+) -> Result<Report, Error> {
+    let origin = Origin {
+        account: invocation.account.clone(),
+        region: invocation.shell.region.clone(),
+        made_at: Timestamp::from_second(invocation.now.as_second()).unwrap_or(invocation.now),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let (mut report, mut counted, mut bytes) = (Report::new(from, origin), BTreeSet::new(), 0);
     let mut stored = pin!(journal.pages(from, to));
-    while let Some((day, mut page)) = stored.try_next().await? {
+    while bytes <= bytes_max
+        && let Some((day, mut page)) = stored.try_next().await?
+    {
         page.retain(|name, _| name.as_ref().is_none_or(|name| named.is_empty() || named.contains(name.as_str())));
-        clusters.extend(page.keys().flatten().map(ToString::to_string));
-        for entry in page.values() {
-            let failure = entry.clean_up_failure.as_ref().map_or(0, |why| why.len().div_ceil(200));
-            details += entry.incidents.len() + entry.restores.len() + failure;
-        }
-        if !pages.is_empty() && clusters.len() * (pages.len() + 1) + details > rows_max {
-            to = day - 1.day();
-            break;
-        }
-        pages.push((day, page));
+        let earlier = report.days.len();
+        report.add(day, page, &mut counted);
+        bytes += bytes_of(&report.days[earlier..]);
     }
-    Ok(Report::new((from, to), pages, named, now))
+    Ok(report.completed(named))
+}
+
+fn bytes_of(value: &(impl Serialize + ?Sized)) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
+/// Fails if the journal has clusters in these periods, and none with one of these names.
+async fn check_names(journal: Journal<'_>, names: &[&ClusterName], periods: [(Date, Date); 2]) -> Result<(), Error> {
+    let mut known = BTreeSet::new();
+    for (from, to) in periods {
+        let mut pages = pin!(journal.pages(from, to));
+        while let Some((_, page)) = pages.try_next().await? {
+            known.extend(page.into_keys());
+        }
+    }
+    if let Some(name) = names.iter().find(|name| !known.is_empty() && !known.contains(&Some((**name).clone()))) {
+        let similar = known.iter().flatten().filter(|other| name.may_mean(other)).take(SIMILAR_MAX).join(" or ");
+        let step = if similar.is_empty() {
+            "Check the name and the days.".to_owned()
+        } else {
+            format!("Did you mean {}?", sanitize(&similar))
+        };
+        bail!(ClusterNotFound, "The journal has no cluster {name}, neither on these days nor today. {step}");
+    }
+    Ok(())
 }
 
 /// The first and the last day of a report. The future is left out, so that people can ask for this quarter.

@@ -15,6 +15,7 @@ mod deadlines;
 mod duplicates;
 mod etcd;
 pub mod evidence;
+mod kops_retention;
 pub mod locks;
 mod losses;
 pub mod missing_evidence;
@@ -58,6 +59,7 @@ const RULES: &[fn(&Context) -> Vec<Finding>] = &[
     restores::findings,
     deadlines::findings,
     retention::findings,
+    kops_retention::findings,
     snapshot_tags::findings,
     locks::findings,
     state_store::findings,

@@ -1,6 +1,7 @@
 //! Brings the notes of earlier audits up to date, because AWS keeps no history. All of this is pure.
 
 mod deadlines;
+mod kops_days;
 mod ledger;
 pub mod runs;
 pub mod sources;
@@ -18,6 +19,7 @@ use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::Notes;
 use crate::memory::deadline::Deadline;
+use crate::memory::kops_days::KopsDays;
 use crate::model::Subject;
 
 /// Everything that the rules need: the facts, and what follows from them and the stored notes.
@@ -32,6 +34,7 @@ pub struct Context<'a> {
 #[derive(Debug, Default)]
 pub struct Tracked {
     pub ledger: Ledger,
+    pub kops_days: Option<KopsDays>,
     pub schedules: BTreeMap<ScheduleKind, ScheduleRuns>,
     pub deadlines: BTreeMap<MemberKey, Deadline>,
 }
@@ -50,6 +53,7 @@ impl<'a> Context<'a> {
             let (stored, mut tracked) = (facts.account.memory.of(&Some(cluster.name.clone())), Tracked::default());
             if facts.account.ec2_failure().is_none() {
                 (tracked.ledger, tracked.schedules) = ledger::update(&facts, cluster, &stored.ledger);
+                tracked.kops_days = kops_days::update(&facts, cluster, stored.kops_days.as_ref());
                 tracked.deadlines = deadlines::update(&facts, cluster, &tracked, stored);
             }
             (cluster.name.clone(), tracked)
@@ -73,9 +77,11 @@ impl<'a> Context<'a> {
             let (ledger, deadlines) = (self.tracked(cluster).ledger.clone(), self.tracked(cluster).deadlines.clone());
             let has_only_listed = !cluster.only_listed_members().is_empty();
             let only_listed_since = has_only_listed.then(|| stored.only_listed_since.unwrap_or(self.now));
-            return Notes { history, ledger, deadlines, sources, only_listed_since, ..Notes::default() };
+            let kops_days = self.tracked(cluster).kops_days.clone();
+            return Notes { history, ledger, kops_days, deadlines, sources, only_listed_since, ..Notes::default() };
         }
         let ledger = subject.as_ref().map(|name| ledger::carry_over(self, name, &stored.ledger));
-        Notes { history, sources, ledger: ledger.unwrap_or_default(), ..Notes::default() }
+        let kops_days = stored.kops_days.clone().filter(|_| self.account.may_miss_clusters());
+        Notes { history, sources, ledger: ledger.unwrap_or_default(), kops_days, ..Notes::default() }
     }
 }

@@ -70,6 +70,7 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
     }
 
     if let Some(accepted) = &change.cluster {
+        let accepted = &Accepted { person: context.caller_arn.map(str::to_owned), ..accepted.clone() };
         context.with_retry(|| context.records.set_accepted(cluster, accepted)).await?;
         // A restore, or another person, may have made a later choice, which stays.
         let (_, stored) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;

@@ -20,7 +20,7 @@ use etcd_backup_core::cluster::{Snapshot, Volume, by_member};
 use etcd_backup_core::event::Action;
 use etcd_backup_core::ids::RestoreId;
 use etcd_backup_core::record::Record;
-use etcd_backup_core::restore::{CancelReason, Outdated, Plan, Problem, Restore};
+use etcd_backup_core::restore::{CancelReason, Outdated, Plan, Problem, Restore, reported_drills};
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::sleep;
 
@@ -165,8 +165,7 @@ pub async fn begin_drill(
         }
         let mut drill = Restore::new(plan.clone(), Timestamp::now());
         drill.is_drill = true;
-        // Each scan reads all records, so only the drill that the audit reports stays.
-        drills.entries = Vec::from_iter(drills.entries.into_iter().rfind(Restore::is_conclusive));
+        drills.entries = reported_drills(drills.entries, drill.started_at);
         drills.add(drill);
         context.records.save(&mut drills).await?;
     }

@@ -11,7 +11,7 @@ use etcd_backup_core::cluster::tags::{ETCD, INSTANCE_GROUP, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::event::{Action, Event};
-use etcd_backup_core::format::count;
+use etcd_backup_core::format::{count, duration};
 use etcd_backup_core::ids::{ClusterName, MAIN, MemberKey, VolumeId};
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::response::{BackupList, ClusterList, ListedBackup, StackRecord, StackRecords, TakenSnapshot};
@@ -19,7 +19,7 @@ use etcd_backup_core::restore::Problem;
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state::ClusterState;
 use futures::future::{join_all, try_join};
-use itertools::Itertools;
+use itertools::{Itertools, chain};
 use jiff::Timestamp;
 
 use crate::context::Context;
@@ -86,8 +86,9 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
             format!("{cluster} only has backups that are never chosen automatically.{}\n{text}", gaps(' '))
         }
         text => format!(
-            "The backups of {cluster}, newest first:\n{}\n{}\nTo see what a restore would do:\n{}{}",
+            "The backups of {cluster}, newest first:\n{}\n{}{}\nTo see what a restore would do:\n{}{}",
             lines(backups, &locks, event.all),
+            reach(&catalog),
             gaps('\n'),
             plan.command(context.shell),
             text.map_or_default(|text| format!("\n{text}"))
@@ -113,6 +114,16 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     };
     let backups = newest.map(|backup| listed(backup, backups, &locks)).collect();
     Ok(BackupList { action: Action::List, cluster: cluster.clone(), backups, records, text })
+}
+
+/// How far back the backups reach, and how far kops's spec lets them.
+fn reach(catalog: &Catalog) -> String {
+    let backups = &catalog.backups;
+    let oldest = backups.all.iter().rfind(|backup| !backups.is_damaged(backup));
+    let age = oldest.map(|backup| duration(Timestamp::now().duration_since(backup.at)));
+    let kept =
+        catalog.state_store.retention().map(|kept| format!("kops keeps one of each day for {}.", duration(kept)));
+    age.map_or_default(|age| format!("\n{}\n", chain!([format!("The oldest is {age} old.")], kept).join(" ")))
 }
 
 fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {

@@ -1,7 +1,9 @@
 //! SNS: alerts, which it delivers by e-mail, and to chat applications by https.
 
+use aws_sdk_sns::types::MessageAttributeValue;
 use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::AwsError;
+use etcd_backup_core::ids::is_valid_name;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -10,6 +12,8 @@ use crate::error::{aws_error, incomplete, none_if};
 
 /// SNS accepts at most 256 KiB. JSON can double a text's length, and the message has it twice.
 const TEXT_BYTES_MAX: usize = 60_000;
+/// The attributes count towards that size too.
+const ATTRIBUTE_BYTES_MAX: usize = 12_000;
 /// The length of a subject.
 pub const SUBJECT_MAX: usize = 100;
 /// The limits of chat applications, in characters.
@@ -28,7 +32,7 @@ pub struct Alert {
     pub matter: Matter,
 }
 
-/// What a message is about, for programs. It goes to the log, because SNS sends no attributes with our structure.
+/// What a message is about, for programs. It becomes its attributes, and a line in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Matter {
     pub r#type: MessageType,
@@ -67,6 +71,26 @@ impl Matter {
     pub fn of_cluster(r#type: MessageType, cluster: &impl ToString) -> Self {
         Self { r#type, clusters: vec![cluster.to_string()], ..Self::default() }
     }
+
+    /// The name, the type and the value of each attribute.
+    ///
+    /// SNS would refuse the message for an empty value, for some characters, and for its size. Without `clusters`, the
+    /// message passes the filters of all teams.
+    fn attributes(&self) -> Vec<(&'static str, &'static str, String)> {
+        let word = |name, value: Value| Some((name, "String", value.as_str()?.to_owned()));
+        let list = |name, items: &[String]| {
+            let valid = Vec::from_iter(items.iter().filter(|item| is_valid_name(item)));
+            let text = json!(valid).to_string();
+            (!valid.is_empty() && text.len() <= ATTRIBUTE_BYTES_MAX).then_some((name, "String.Array", text))
+        };
+        let all = [
+            word("type", json!(self.r#type)),
+            word("severity", json!(self.severity)),
+            list("clusters", &self.clusters),
+            list("kinds", &self.kinds),
+        ];
+        all.into_iter().flatten().collect()
+    }
 }
 
 /// Sends an alert to the subscribers of a topic, and then writes its line to the log. A long subject or text is
@@ -74,8 +98,12 @@ impl Matter {
 ///
 /// It is no error if the topic has no subscriber, or if a delivery fails.
 pub async fn publish(aws: &Aws, topic_arn: &str, alert: &Alert) -> Result<(), AwsError> {
+    let attributes = alert.matter.attributes().into_iter().filter_map(|(name, data_type, value)| {
+        Some((name.to_owned(), MessageAttributeValue::builder().data_type(data_type).string_value(value).build().ok()?))
+    });
     aws.sns()
         .publish()
+        .set_message_attributes(Some(attributes.collect()))
         .topic_arn(topic_arn)
         .subject(alert.sns_subject())
         .message_structure("json")
@@ -216,6 +244,21 @@ mod tests {
         let subject = |subject: &str| Alert::new(Matter::default(), subject.to_owned(), String::new()).sns_subject();
         assert_eq!(subject(" größe\nin k8s\u{7f}"), "gr??e in k8s?");
         assert_eq!(subject(&"x".repeat(200)), "x".repeat(97) + "...");
+    }
+
+    #[test]
+    fn no_attribute_can_stop_a_message() {
+        let many = Vec::from_iter((0..500).map(|number| format!("{number:0>200}")));
+        for (clusters, expected) in [
+            (vec!["a.io".to_owned(), "b\u{1}".to_owned()], Some(r#"["a.io"]"#)),
+            (vec![String::new()], None),
+            (Vec::new(), None),
+            (many, None),
+        ] {
+            let all = Matter { clusters, ..Matter::default() }.attributes();
+            assert_eq!(all[..2], [("type", "String", "notice".to_owned()), ("severity", "String", "info".to_owned())]);
+            assert_eq!(all.get(2).map(|(.., value)| value.as_str()), expected);
+        }
     }
 
     #[test]

@@ -85,6 +85,11 @@ impl ClusterName {
     pub fn is_valid(&self) -> bool {
         is_valid_name(self.as_str())
     }
+
+    /// Whether it is the first part of another name, or that name with up to two typos.
+    pub fn may_mean(&self, other: &Self) -> bool {
+        other.as_str().starts_with(&format!("{self}.")) || strsim::osa_distance(other.as_str(), self.as_str()) <= 2
+    }
 }
 
 impl EtcdClusterName {

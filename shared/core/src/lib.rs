@@ -15,6 +15,7 @@
 pub mod advice;
 pub mod backup;
 pub mod cluster;
+pub mod day;
 pub mod dlm;
 pub mod error;
 pub mod event;

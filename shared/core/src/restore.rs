@@ -147,6 +147,16 @@ fn revision_at(time: Timestamp) -> u64 {
     time.as_microsecond().unsigned_abs()
 }
 
+/// The drills that a record keeps: the latest conclusive one, and those that the journal may still lack at a time.
+///
+/// Each scan reads all records, so the others would only cost money.
+pub fn reported_drills(drills: Vec<Restore>, at: Timestamp) -> Vec<Restore> {
+    let mut kept = Vec::from_iter(drills.into_iter().filter(Restore::is_conclusive));
+    let latest = kept.pop();
+    kept.retain(|drill| at < drill.stage_began_at + SignedDuration::from_hours(1));
+    kept.into_iter().chain(latest).collect()
+}
+
 impl Restore {
     pub fn new(plan: Plan, now: Timestamp) -> Self {
         let volumes = plan.new_volumes().map(|(key, new)| {

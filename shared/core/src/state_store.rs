@@ -8,7 +8,7 @@ mod s3_prefix;
 mod spec;
 mod unchecked;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 pub use self::backup_store::{
     BACKUP, BACKUP_DATA, BACKUPS, BackupStore, BackupStoreProblem, COMMAND_WAITS, CREATED, CREATED_MISSING, KopsBackup,
@@ -50,6 +50,11 @@ pub struct StateStore {
 impl StateStore {
     pub fn backup_store(&self, name: &EtcdClusterName) -> Option<&BackupStore> {
         self.backup_stores.iter().find(|store| store.etcd_cluster == *name)
+    }
+
+    /// How long kops keeps a backup of `main` of each day. `None` without a spec, and in a copy of the state store.
+    pub fn retention(&self) -> Option<SignedDuration> {
+        self.spec.as_ref().filter(|_| self.copy_warning().is_none())?.main()?.backup_retention()
     }
 
     /// What was not looked at.

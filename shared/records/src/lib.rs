@@ -25,7 +25,7 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
 use etcd_backup_core::record::Record;
-use etcd_backup_core::restore::{Check, Keysets, Plan, Restore, Stage};
+use etcd_backup_core::restore::{Check, Keysets, Plan, Restore, Stage, reported_drills};
 use etcd_backup_core::schedule::{Command, DailyRun};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
 use futures::future::try_join_all;
@@ -84,7 +84,7 @@ pub struct Remembered {
     pub blocked_by: Option<String>,
     pub check: Option<Check>,
     pub daily_run: Record<DailyRun>,
-    /// The latest drill, and the latest conclusive one.
+    /// The latest drill, and those of [`reported_drills`].
     pub drills: Record<Restore>,
     /// With the choice of the last finished restore: see [`Record::accepted`].
     pub accepted: Option<Accepted>,
@@ -531,10 +531,9 @@ fn readable<T: DeserializeOwned>(key: &str, item: &Item) -> Record<T> {
 }
 
 fn latest_drills(mut drills: Record<Restore>) -> Record<Restore> {
-    let latest = drills.entries.pop();
-    let is_needed = !latest.as_ref().is_some_and(Restore::is_conclusive);
-    let conclusive = drills.entries.into_iter().rfind(|drill| is_needed && drill.is_conclusive());
-    Record { entries: conclusive.into_iter().chain(latest).collect(), ..drills }
+    let at = drills.latest().map_or_default(|latest| latest.started_at);
+    let other = drills.entries.pop_if(|latest| !latest.is_conclusive());
+    Record { entries: reported_drills(drills.entries, at).into_iter().chain(other).collect(), ..drills }
 }
 
 fn accepted(key: &str, item: &Item) -> Accepted {

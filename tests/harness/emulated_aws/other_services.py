@@ -82,6 +82,9 @@ def publish(aws: "EmulatedAws", call: Call) -> Answer:
         raise AwsError(
             "InvalidParameter", "Invalid parameter: Message Structure - No default entry in JSON message body"
         )
+    values = [value for name, value in parameters.items() if name.endswith(".Value.StringValue")]
+    if not all(values) or sum(len(one.encode()) for one in (message, *values)) > 256 * 1024:
+        raise AwsError("InvalidParameter", "Invalid parameter: a message attribute is empty or too long")
     answer = answer_by_moto(call)
     if answer.status == 200:
         aws.messages.append({"subject": subject, "message": text})

@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_core::ids::SnapshotId;
+use etcd_backup_core::day::day_of;
+use etcd_backup_core::ids::{BackupId, SnapshotId};
 use jiff::civil::Date;
-use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::history::Incident;
 use crate::model::Subject;
+use crate::model::kind::Kind;
 
 /// Auditors ask for a year.
 pub const KEPT_DAYS: i64 = 400;
 pub const DAY: SignedDuration = SignedDuration::from_hours(24);
 
-/// The entries of a day. That of the account only has incidents. It is written last, and shows that the day has all
+/// The entries of a day. That of the account only has findings and the times of audits. It is written last, and shows that the day has all
 /// clusters.
 pub type Page = BTreeMap<Subject, Entry>;
 
@@ -41,6 +42,43 @@ pub struct Entry {
     pub restores: Vec<RestoreEntry>,
     /// The incidents that were open at any time of that day.
     pub incidents: Vec<IncidentEntry>,
+    /// The kinds of the warnings that two audits in a row have had.
+    pub warnings: BTreeSet<Kind>,
+    /// The same for critical findings, except the deletion of the cluster, which may be on purpose.
+    pub criticals: BTreeSet<Kind>,
+    /// How long each drill that has passed took.
+    pub drill_seconds: BTreeMap<Timestamp, i64>,
+    pub kept: Kept,
+    /// The backup that `check` has read, and the size of its database.
+    pub checked_backup: Option<(BackupId, u64)>,
+    /// The highest age that the replica's newest backup has had.
+    pub replica_age_minutes: Option<i64>,
+    /// The longest time without a new backup that has lasted into that day. For the account, the time without an audit.
+    pub longest_gap: Option<(Timestamp, Timestamp)>,
+    pub accepted_deletion: Option<AcceptedDeletion>,
+    /// For the account: when the stack began to audit.
+    pub first_audit_at: Option<Timestamp>,
+    /// Whether this stands for an entry that can't be read.
+    #[serde(skip)]
+    pub is_unreadable: bool,
+}
+
+/// What the last audit of a day has seen of the backups that are kept.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Kept {
+    pub snapshot_retention: Option<SignedDuration>,
+    pub kops_retention: Option<SignedDuration>,
+    pub oldest_backup: Option<Timestamp>,
+    /// Whether all etcd volumes are encrypted.
+    pub is_encrypted: Option<bool>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AcceptedDeletion {
+    pub at: Timestamp,
+    /// The ARN of the person, as the caller has reported it.
+    pub by: Option<String>,
 }
 
 /// What the last audit of a day has seen of a cluster.
@@ -73,12 +111,17 @@ pub enum Trial {
     Failed,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreEntry {
     /// `None` if it was made without the stack.
     pub id: Option<String>,
     pub started_at: Timestamp,
     pub result: RestoreResult,
+    /// The ARN of whoever has begun it, as the caller has reported it.
+    pub started_by: Option<String>,
+    /// The time of the data that it has brought back.
+    pub data_at: Option<Timestamp>,
+    pub ended_at: Option<Timestamp>,
 }
 
 impl RestoreEntry {
@@ -88,11 +131,12 @@ impl RestoreEntry {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "lowercase")]
 pub enum RestoreResult {
     Done,
+    #[default]
     Unfinished,
     /// Its volumes are in place, but nothing has shown that etcd runs on them.
     Unproven,
@@ -110,21 +154,12 @@ pub struct IncidentEntry {
     pub was_sent: bool,
 }
 
-/// The journal's days are those of UTC.
-pub fn day_of(time: Timestamp) -> Date {
-    Offset::UTC.to_datetime(time).date()
-}
-
-pub fn start_of(day: Date) -> Timestamp {
-    Offset::UTC.to_timestamp(day.into()).unwrap_or_default()
-}
-
-/// The days from one to another, with both.
-pub fn days(from: Date, to: Date) -> impl Iterator<Item = Date> {
-    from.series(jiff::Span::new().days(1)).take_while(move |day| *day <= to)
-}
-
 /// Whether an incident was open at any time of a day.
 pub fn was_open_on(began_at: Timestamp, ended_at: Option<Timestamp>, day: Date) -> bool {
     day_of(began_at) <= day && ended_at.is_none_or(|at| day_of(at) >= day)
+}
+
+/// The length of a gap, to the nearest minute.
+pub fn minutes((from, to): (Timestamp, Timestamp)) -> i64 {
+    (to.duration_since(from).as_secs() + 30) / 60
 }

@@ -137,6 +137,9 @@ pub enum Cause {
     /// The name of the problem of a backup store's files.
     BackupStoreFiles(String),
     Keyset(String),
+    /// The audit of this time has found that kops's backups of promised days are gone.
+    KopsDaysDeleted(Timestamp),
+    KopsDaysExpireEarly,
     /// The bucket whose rule deletes needed files.
     LifecycleRule(String),
     NoBucket,
@@ -212,7 +215,8 @@ impl Cause {
             DlmDenied | Consent(_) | NoRoom(_) | OtherPolicies(_) | ShortAge(..) => Kind::PolicyUnmanaged,
             CorruptAlarm | EtcdDown | EtcdFull | EtcdVersion | KopsBackupsDamaged | ListedMembers(_) | MemberCutOff
             | NeverRun | Quota | VolumeFull | WrongData => Kind::EtcdWarning,
-            Deletion(_) | MissedRun(_) | ManyMissedRuns(_) | Orphans | Surplus(_) => Kind::RetentionWrong,
+            Deletion(_) | MissedRun(_) | ManyMissedRuns(_) | Orphans | Surplus(_) | KopsDaysDeleted(_)
+            | KopsDaysExpireEarly => Kind::RetentionWrong,
             ReplicaBehind | ReplicaMisnamed | ReplicaPolicy | ReplicaUnreadable => Kind::ReplicaStale,
             ReplicaIncomplete => Kind::ReplicaIncomplete,
             NotLocked | TooShortForLocks => Kind::LockFailed,
@@ -287,6 +291,7 @@ impl Cause {
             BackupsStopped => (&[Volumes], &[StateStore, Spec]),
             BackupStoreFiles(_) | LifecycleRule(_) => (&[], &[StateStore, Spec, Volumes]),
             Keyset(_) => (&[Records], &[StateStore, Keys]),
+            KopsDaysDeleted(_) | KopsDaysExpireEarly => (&[Volumes, Snapshots], &[]),
             NoBucket | NodesCannotBoot(_) => (&[], &[StateStore, Keys]),
             SetBack => (&[Volumes, Records], &[]),
             Unversioned(_) => (&[], &[Versioning, StateStore]),
@@ -372,6 +377,8 @@ impl Cause {
             }
             // "Not restorable" would read as if the backups were gone.
             DataLoss { .. } => "data may be lost",
+            KopsDaysDeleted(_) => "kops's backups were deleted",
+            KopsDaysExpireEarly => "kops's backups go too early",
             OldData => "no good new backups",
             NoCheck if severity == Severity::Critical => Watched::Checks.title(),
             HourlyRunsStopped => "snapshots have stopped",

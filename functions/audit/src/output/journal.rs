@@ -2,17 +2,19 @@
 //!
 //! Only today gets new entries. An earlier day without an audit stays without a record.
 
+mod evidence;
 mod incidents;
 mod restores;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 
+use etcd_backup_core::backup::Accepted;
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Snapshot, is_quorum};
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::ids::{MAIN, MemberKey};
-use etcd_backup_core::restore::Stage;
+use etcd_backup_core::restore::{Check, Stage};
 use etcd_backup_core::schedule::Job;
 use itertools::{Itertools, chain};
 use jiff::civil::Date;
@@ -20,12 +22,15 @@ use jiff::{SignedDuration, Timestamp};
 
 pub use self::incidents::Incidents;
 use crate::facts::cluster::AuditedCluster;
-use crate::memory::journal::{DAY, Entry, Page, Presence, RunResult, Trial, day_of, start_of};
+use crate::memory::journal::{AcceptedDeletion, DAY, Entry, Page, Presence, RunResult, Trial};
 use crate::model::Subject;
 use crate::model::source::Source::{Groups, Records, Volumes};
 use crate::rules::verdict::Verdict;
 use crate::rules::{Results, news};
 use crate::track::Context;
+use etcd_backup_core::day::{day_of, start_of};
+
+const FIRST_CHECK_WITHIN: SignedDuration = SignedDuration::from_hours(3);
 
 /// The entries that differ from those in the stored pages.
 pub fn changes(
@@ -38,11 +43,16 @@ pub fn changes(
     let present = chain!(context.clusters.keys(), &context.off).cloned().map(Some);
     let known = chain!(stored.values().flat_map(Page::keys), incidents.keys()).cloned();
     let mut changes = Vec::new();
+    let confirmed = evidence::confirmed(context, results);
     for subject in BTreeSet::from_iter(chain!([None], present, known)) {
         let own = BTreeMap::from_iter(stored.iter().filter_map(|(day, page)| Some((*day, page.get(&subject)?))));
         let end_of = |incident: &_| news::end_of(context, results, &subject, incident);
         let recorded = own.values().flat_map(|entry| &entry.incidents);
-        let all = incidents::update(recorded, incidents.get(&subject), end_of, now);
+        let mut all = incidents::update(recorded, incidents.get(&subject), end_of, now);
+        let accepted = subject.as_ref().and_then(|name| context.account.records.get(name)?.accepted.as_ref());
+        incidents::end_when_accepted(&mut all, accepted.and_then(|accepted| accepted.by_person_at));
+        let gap_began_at = own.values().filter_map(|entry| Some(entry.longest_gap?.0)).max();
+        let gaps = evidence::new_gaps(context, &subject, gap_began_at);
         let cluster = subject.as_ref().and_then(|name| context.clusters.get(name));
         let restores = cluster.map_or_default(|cluster| restores::of_cluster(context, results, cluster));
         let restores = restores::update(own.values().flat_map(|entry| &entry.restores), restores, today);
@@ -50,7 +60,7 @@ pub fn changes(
         let presence = presence(context, &subject, cluster);
         let is_seen = match &subject {
             None => !context.account.may_miss_clusters(),
-            Some(name) => cluster.is_some() || context.off.contains(name) || last == Some(Presence::Audited),
+            Some(_) => cluster.is_some() || [presence, last].into_iter().flatten().any(|it| it != Presence::Deleted),
         };
         for day in chain!(own.keys().copied(), [today]).dedup() {
             let mut entry = own.get(&day).copied().cloned().unwrap_or_default();
@@ -61,6 +71,15 @@ pub fn changes(
             restores::add_to_day(&mut entry.restores, &restores, day);
             if day == today {
                 entry.presence = presence.or(last).unwrap_or_default();
+                evidence::add_findings(&mut entry, confirmed.get(&subject).map_or(&[], Vec::as_slice));
+                if subject.is_none() {
+                    entry.first_audit_at = entry.first_audit_at.or(context.account.memory.of(&None).first_audit_at);
+                }
+            }
+            evidence::add_gaps(&mut entry, &gaps, day);
+            if let Some(Accepted { since, person, .. }) = accepted.filter(|it| it.deleted_at().map(day_of) == Some(day))
+            {
+                entry.accepted_deletion = Some(AcceptedDeletion { at: *since, by: person.clone() });
             }
             if let Some(cluster) = cluster {
                 add_day(&mut entry, day, context, cluster, results.verdicts[&cluster.name]);
@@ -79,7 +98,7 @@ pub fn changes(
 fn presence(context: &Context, subject: &Subject, cluster: Option<&AuditedCluster>) -> Option<Presence> {
     let name = subject.as_ref()?;
     match cluster {
-        _ if context.off.contains(name) => Some(Presence::Excluded),
+        _ if context.off.contains(name) && !context.off_and_gone.contains(name) => Some(Presence::Excluded),
         Some(cluster) if cluster.deletion().is_none() => Some(Presence::Audited),
         _ => context.sources.has_all(&None, &[Volumes, Groups, Records]).then_some(Presence::Deleted),
     }
@@ -97,12 +116,25 @@ fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedClu
     }
     if is_of_day(&context.now) {
         entry.was_restorable |= verdict == Verdict::Yes;
+        evidence::add_kept(entry, context, cluster);
         entry.locked_until = entry.locked_until.max(cluster.locked_until(context.now));
         if let Some(run) = daily_run {
             entry.clean_up_failure = run.jobs[Job::CleanUp].why_undone().map(str::to_owned);
         }
     }
-    if let Some(check) = cluster.check().filter(|check| is_of_day(&check.began_at)) {
+    // A cluster that is created just before midnight has its first backup on the next day.
+    let is_first = |check: &Check| {
+        let created_at = cluster.etcd.volumes_of_main().map(|volume| volume.created).min().filter(is_of_day);
+        created_at.is_some_and(|at| (at..at + FIRST_CHECK_WITHIN).contains(&check.began_at)) && verdict == Verdict::Yes
+    };
+    // The check of a deleted cluster only repeats that it was deleted.
+    let check = cluster.check().filter(|check| cluster.deletion().is_none() || check.outcome.is_ok());
+    if let Some(check) =
+        check.filter(|check| is_of_day(&check.began_at) || entry.check != Some(Trial::Failed) && is_first(check))
+    {
+        entry.was_restorable |= is_first(check);
+        entry.checked_backup =
+            check.outcome.as_ref().ok().and_then(|plan| Some((plan.backup.id.clone(), plan.metadata()?.size_bytes)));
         entry.check = Some(match check.is_restorable() {
             Some(true) => Trial::Passed,
             // A new cluster has no backup yet, for example.
@@ -113,6 +145,7 @@ fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedClu
     let drills = cluster.records.into_iter().flat_map(|records| &records.drills.entries);
     for drill in drills.filter(|drill| drill.is_conclusive() && is_of_day(&drill.started_at)) {
         entry.drills.insert(drill.started_at, if drill.stage == Stage::Done { Trial::Passed } else { Trial::Failed });
+        entry.drill_seconds.extend(drill.drill_seconds().map(|seconds| (drill.started_at, seconds)));
     }
     let gone = context.tracked(cluster).ledger.runs().flat_map(|(.., run)| &run.gone);
     entry.lost_snapshots.extend(gone.filter(|(_, found_at)| is_of_day(found_at)).map(|(id, _)| id.clone()));

@@ -6,7 +6,7 @@ use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{Alert, Matter, MessageType, Urgency};
 use etcd_backup_core::advice::advice;
 use etcd_backup_core::dlm::ScheduleKind;
-use etcd_backup_core::format::{count, list, short_list, utc};
+use etcd_backup_core::format::{count, duration, list, short_list, utc};
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use itertools::{Itertools, chain};
 use jiff::SignedDuration;
@@ -53,6 +53,29 @@ pub fn alert(audit: &Audit, told: &[Finding], is_reminder: bool, invocation: &In
     let clusters = chain!(worst(told), told).flat_map(Finding::all_clusters);
     let matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
     message(matter, &subject, chain!(findings(told), others), audit, invocation)
+}
+
+/// The notice about the clusters whose spec has a lower retention than at the last audit, if there are any.
+pub fn lower_retention(context: &Context, invocation: &Invocation) -> Option<Alert> {
+    let lowered = context.clusters.values().filter_map(|cluster| {
+        let before = context.account.memory.of(&Some(cluster.name.clone())).kops_days.as_ref()?.retention;
+        let now = context.tracked(cluster).kops_days.as_ref()?.retention;
+        (now < before).then_some((&cluster.name, before, now))
+    });
+    let lowered = Some(lowered.collect_vec()).filter(|lowered| !lowered.is_empty())?;
+    let names = lowered.iter().map(|(name, ..)| *name).collect_vec();
+    let lines = lowered.iter().map(|(name, before, now)| {
+        format!("The spec of {name} now keeps kops's backups for {}, instead of {}.", duration(*now), duration(*before))
+    });
+    let effect = advice!(
+        "kops deletes the older backups as soon as the control-plane nodes are replaced. If that is a mistake, set the \
+         retention back first."
+    );
+    let text = chain!(limited(lines, FINDINGS_MAX, "cluster"), [effect.topic("retention").to_string()]).join("\n");
+    let what = "A lower retention for";
+    let subject =
+        format!("{what} {}", subject::names(&names, invocation.room_in_subject().saturating_sub(what.len() + 1)));
+    Some(Alert::new(matter(MessageType::Notice, Urgency::Info, names, []), invocation.subject(&subject), text))
 }
 
 /// The last messages of incidents. RESOLVED never shares one, because people close their incident on that word.

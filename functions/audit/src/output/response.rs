@@ -14,6 +14,7 @@ use crate::model::finding::Finding;
 use crate::model::kind::{Kind, Severity};
 use crate::model::source::Source::Dlm;
 use crate::output::summary::ClusterSummary;
+use crate::output::text::CLUSTERS_MAX;
 use crate::output::unchecked::{self, Note};
 use crate::rules::Results;
 use crate::rules::surplus::possibly_lost;
@@ -38,6 +39,9 @@ pub struct Audit {
     /// `text` in parts, so that a terminal can highlight the findings. Empty if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paragraphs: Vec<Paragraph>,
+    /// The table of `text` for a terminal that has no room for it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) narrow_table: String,
     /// Whether something that wasn't checked may hide a finding.
     #[serde(skip)]
     pub(crate) lacks_evidence: bool,
@@ -138,7 +142,21 @@ impl Audit {
             orphaned_snapshots: orphaned_snapshots(context, &results.findings),
             text: String::new(),
             paragraphs: Vec::new(),
+            narrow_table: String::new(),
             lacks_evidence,
+        }
+    }
+
+    /// Takes the narrow table if the other one needs more than so many columns.
+    pub fn fit(&mut self, columns: usize) {
+        let (narrow, wide) =
+            (std::mem::take(&mut self.narrow_table), self.text.split("\n\n").nth(1).unwrap_or_default());
+        let mut rows = wide.lines().take(1 + self.clusters.len().min(CLUSTERS_MAX));
+        if !narrow.is_empty() && rows.any(|row| row.len() > columns) {
+            self.text = self.text.replacen(wide, &narrow, 1);
+            if let Some(table) = self.paragraphs.get_mut(1) {
+                *table = narrow.into();
+            }
         }
     }
 }

@@ -12,8 +12,11 @@ use crate::rules::verdict::Verdict;
 use crate::track::Context;
 use crate::track::runs::Runs;
 
-/// The headings of [`ClusterSummary::row`].
-pub const COLUMNS: [&str; 5] = ["RESTORABLE", "NEWEST BACKUP", "DAILY", "LAST DRILL", "SNAPSHOT LOCK"];
+pub struct Column {
+    pub heading: &'static str,
+    /// The width of its usual cells.
+    pub width: usize,
+}
 
 /// An item of `clusters` in the response.
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,7 +102,7 @@ impl ClusterSummary {
     }
 
     /// The cells of its row in the table, after its name.
-    pub fn row(&self, now: Timestamp) -> [String; 5] {
+    pub fn row(&self, now: Timestamp) -> Vec<(Column, String)> {
         let restorable = match self.restorable {
             Some(false) => "NO",
             _ if self.is_stopped => "stopped",
@@ -111,19 +114,21 @@ impl ClusterSummary {
             Some(LastDrill { seconds: None, .. }) => "FAILED".to_owned(),
             Some(LastDrill { at, .. }) => ago(*at, now),
         };
-        [
-            restorable.to_owned(),
-            self.latest_backup.map_or("none".to_owned(), |at| ago(at, now)),
-            self.daily.to_string(),
-            drill,
-            self.locked_until.map_or("-".to_owned(), |until| until.strftime("to %F").to_string()),
-        ]
-    }
-
-    /// Its cell in the column `REPLICA`, if there is such a column. It has no room for "ago".
-    pub fn replica_cell(&self, now: Timestamp) -> Option<String> {
-        let without = if self.is_replica_unknown { "unknown" } else { "none" };
-        Some(self.latest_replica?.map_or(without.to_owned(), |at| age(at, now)))
+        let unreplicated = if self.is_replica_unknown { "unknown" } else { "none" };
+        let cells = [
+            ("RESTORABLE", 10, Some(restorable.to_owned())),
+            ("NEWEST BACKUP", 13, Some(self.latest_backup.map_or("none".to_owned(), |at| ago(at, now)))),
+            ("REPLICA", 7, self.latest_replica.map(|at| at.map_or(unreplicated.to_owned(), |at| age(at, now)))),
+            ("DAILY", 6, Some(self.daily.to_string())),
+            ("LAST DRILL", 11, Some(drill)),
+            (
+                "SNAPSHOT LOCK",
+                13,
+                Some(self.locked_until.map_or("-".to_owned(), |at| at.strftime("to %F").to_string())),
+            ),
+            ("OLDEST", 0, Some(self.oldest_backup.map_or("-".to_owned(), |at| age(at, now)))),
+        ];
+        cells.into_iter().filter_map(|(heading, width, cell)| Some((Column { heading, width }, cell?))).collect()
     }
 
     /// The same without a table: `restorable, checked 2026-11-22 07:00 UTC; newest backup 56 s ago; no drill yet`

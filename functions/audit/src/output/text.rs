@@ -7,7 +7,7 @@ use itertools::{Itertools, MinMaxResult, chain};
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
 use crate::output::response::{Audit, Paragraph};
-use crate::output::summary::{COLUMNS, ClusterSummary};
+use crate::output::summary::ClusterSummary;
 use crate::output::unchecked::Note;
 use crate::track::Context;
 
@@ -15,17 +15,16 @@ use crate::track::Context;
 pub const CLUSTERS_MAX: usize = 20;
 const UNCHECKED_MAX: usize = 20;
 pub const FINDINGS_MAX: usize = 50;
-/// With a longer name in it, a row would have more than 80 columns.
-const NAME_WIDTH_MAX: usize = 17;
 
 /// Adds the text to the response. `account` is the id of the AWS account.
 pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
     let first_line = format!("{} ({}, account {account})", headline(&audit), context.shell.region);
-    let before = paragraphs([first_line, table(&audit)]);
+    let before = paragraphs([first_line, table(&audit, false)]);
     let after = paragraphs([notes(audit.unchecked.iter()), orphans(&audit, context)]);
     let all = chain!(before, findings(&audit.findings), after).collect_vec();
     let text = all.iter().join("\n\n");
-    Audit { text, paragraphs: if audit.findings.is_empty() { Vec::new() } else { all }, ..audit }
+    let narrow_table = table(&audit, true);
+    Audit { text, narrow_table, paragraphs: if audit.findings.is_empty() { Vec::new() } else { all }, ..audit }
 }
 
 pub fn paragraphs(texts: impl IntoIterator<Item = String>) -> impl Iterator<Item = Paragraph> {
@@ -92,33 +91,34 @@ pub fn limited<T: From<String>>(
     items.take(max).chain((others > 0).then(|| format!("… and {}", count(others, &format!("more {noun}"))).into()))
 }
 
-/// A row for each cluster, and when they were checked. If a name is long, each name gets a line of its own.
-fn table(audit: &Audit) -> String {
-    const HEADING: &str = "CLUSTER";
-    const REPLICA: &str = "REPLICA";
-    let Some(longest) = audit.clusters.iter().map(|cluster| cluster.cluster.as_str().len()).max() else {
-        return String::new();
-    };
-    let replica = audit.clusters[0].replica_cell(audit.audited_at).map(|_| REPLICA.to_owned());
-    let has_own_lines = longest + replica.as_ref().map_or(0, |heading| heading.len() + 2) > NAME_WIDTH_MAX;
-    let width = if has_own_lines { HEADING.len() } else { longest.max(HEADING.len()) };
-    let line = |name: &str, [restorable, newest, daily, drill, lock]: [String; 5], replica: Option<String>| {
-        let replica = replica.map_or_default(|age| format!("{age:7}  "));
-        format!("{name:width$}  {restorable:10}  {newest:13}  {replica}{daily:6}  {drill:11}  {lock}")
-    };
-    let rows = worst_first(audit).map(|cluster| {
-        let (name, cells) = (cluster.cluster.as_str(), cluster.row(audit.audited_at));
-        let replica = cluster.replica_cell(audit.audited_at);
-        if has_own_lines { format!("{name}\n{}", line("", cells, replica)) } else { line(name, cells, replica) }
+/// A row for each cluster, and when they were checked. In a narrow table, each name gets a line of its own.
+fn table(audit: &Audit, is_narrow: bool) -> String {
+    let Some(first) = audit.clusters.first() else { return String::new() };
+    let heading = first.row(audit.audited_at).into_iter().map(|(column, _)| column.heading.to_owned()).collect_vec();
+    let cells =
+        |cluster: &ClusterSummary| cluster.row(audit.audited_at).into_iter().map(|(_, cell)| cell).collect_vec();
+    let rows = worst_first(audit).map(|cluster| (cluster.cluster.as_str(), cells(cluster))).collect_vec();
+    let all = || chain!([("CLUSTER", &heading)], rows.iter().take(CLUSTERS_MAX).map(|(name, cells)| (*name, cells)));
+    let widths = first.row(audit.audited_at).into_iter().enumerate().map(|(index, (column, _))| {
+        all().map(|(_, cells)| cells[index].len()).fold(if is_narrow { 0 } else { column.width }, usize::max)
     });
+    let (widths, width) = (widths.collect_vec(), all().map(|(name, _)| name.len()).max().unwrap_or_default());
+    let line = |name: &str, cells: &[String]| {
+        let cells = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).join("  ");
+        if is_narrow {
+            format!("{name}\n  {}", cells.trim_end())
+        } else {
+            format!("{name:width$}  {}", cells.trim_end())
+        }
+    };
+    let (heading, rows) = (line("CLUSTER", &heading), rows.iter().map(|(name, cells)| line(name, cells)));
     let checked = match audit.clusters.iter().filter_map(|cluster| cluster.checked_at).map(utc).unique().minmax() {
         MinMaxResult::NoElements => None,
         MinMaxResult::OneElement(at) => Some(format!("Checked at {at}.")),
         MinMaxResult::MinMax(first, last) => Some(format!("Checked between {first} and {last}.")),
     };
     let down = audit.clusters.iter().filter_map(|one| Some(format!("{}: {}", one.cluster, one.down.as_ref()?)));
-    chain!([line(HEADING, COLUMNS.map(str::to_owned), replica)], limited(rows, CLUSTERS_MAX, "cluster"), checked, down)
-        .join("\n")
+    chain!([heading], limited(rows, CLUSTERS_MAX, "cluster"), checked, down).join("\n")
 }
 
 /// A paragraph for each finding: where it is, what is wrong, the next step, and where to read more.
@@ -137,7 +137,7 @@ pub fn notes<'a>(all: impl Iterator<Item = &'a Note>) -> String {
     limited(all.map(|note| note.text.clone()).collect_vec().into_iter(), UNCHECKED_MAX, "note").join("\n")
 }
 
-pub fn orphans(audit: &Audit, context: &Context) -> String {
+fn orphans(audit: &Audit, context: &Context) -> String {
     let orphans = &audit.orphaned_snapshots;
     if orphans.clusters.is_empty() {
         return String::new();

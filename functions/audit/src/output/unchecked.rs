@@ -10,6 +10,7 @@ use etcd_backup_core::state_store::StateStoreWarning::EncryptionConfigUnknown;
 use itertools::{Itertools, chain};
 use serde::{Deserialize, Serialize};
 
+use crate::memory::journal::DAY;
 use crate::model::Subject;
 use crate::model::source::EC2;
 use crate::model::source::Source;
@@ -133,13 +134,15 @@ pub fn notes(context: &Context) -> Vec<Note> {
             Note::new([name], format!("{name} is not audited, because its volumes have the tag {OFF}=off."))
         }),
     );
-    notes.extend(context.deleted.iter().map(|(name, cluster)| {
+    notes.extend(context.deleted.iter().filter_map(|(name, cluster)| {
         // A later check or backup is of a new cluster with that name, whose deletion nobody has accepted.
         let is_accepted = cluster.records.is_some_and(|records| records.deleted_at().is_some())
             && cluster.check().is_none()
             && cluster.backups.is_empty();
         let when = if is_accepted { "on purpose" } else { "over 4 days ago" };
-        Note::new([name], advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster"))
+        let note = advice!("{name} is not audited, because it was deleted {when}.").topic("deleted-cluster");
+        let is_known = is_accepted && cluster.deleted_at() < Some(context.now - DAY) && !account.named.contains(name);
+        (!is_known).then(|| Note::new([name], note))
     }));
     let unreadable = account.records.iter().filter(|(_, it)| it.are_restores_unreadable);
     for (name, _) in unreadable.filter(|(name, it)| it.blocked_by.is_none() || !context.clusters.contains_key(*name)) {

@@ -3,19 +3,18 @@
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{Alert, Matter, MessageType, Urgency};
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::format::short_list;
+use etcd_backup_core::format::{count, short_list};
 use itertools::{Itertools, chain};
 use jiff::civil::{Date, Weekday};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
 
-use crate::memory::journal::day_of;
 use crate::model::finding::Finding;
 use crate::model::kind::Severity;
 use crate::output::report::{Report, Verdict};
 use crate::output::response::Audit;
-use crate::output::text::{headline, orphans};
-use crate::track::Context;
+use crate::output::text::headline;
+use etcd_backup_core::day::day_of;
 
 /// A message of SNS has room for so many.
 const CLUSTERS_MAX: usize = 150;
@@ -35,13 +34,7 @@ pub fn days(now: Timestamp) -> (Date, Date) {
 
 /// `report` is an error if the journal can't be read. `is_confirmed` is false if the audit only has critical findings
 /// that no second one has confirmed.
-pub fn message(
-    context: &Context,
-    audit: &Audit,
-    report: Result<Report, String>,
-    is_confirmed: bool,
-    invocation: &Invocation,
-) -> Alert {
+pub fn message(audit: &Audit, report: Result<Report, String>, is_confirmed: bool, invocation: &Invocation) -> Alert {
     let (verdict, heading, paragraphs, clusters) = match report {
         Ok(report) => {
             let clusters = report.days.iter().map(|day| &day.cluster).dedup().cloned().collect();
@@ -57,8 +50,13 @@ pub fn message(
         (true, "") => headline(audit),
         (true, names) => format!("{} ({names})", headline(audit)),
     };
+    let orphans =
+        Some(&audit.orphaned_snapshots).filter(|orphans| !orphans.clusters.is_empty()).map_or_default(|orphans| {
+            let number = count(orphans.count, "snapshot");
+            advice!("DLM will never delete {number}, for example because a volume is gone.").topic("costs").to_string()
+        });
     let each_day = advice!("The journal has each day, also as CSV.").topic("report").to_string();
-    let parts = chain!([format!("{heading}\nNow: {state}")], paragraphs, [orphans(audit, context), each_day]);
+    let parts = chain!([format!("{heading}\nNow: {state}")], paragraphs, [orphans, each_day]);
     let severity = if verdict == Verdict::Good && !is_critical { Urgency::Info } else { Urgency::Warning };
     let matter = Matter { r#type: MessageType::Report, severity, clusters, kinds: Vec::new() };
     // A good week must not read like the end of an incident that has begun today.

@@ -12,14 +12,15 @@ use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 
 use super::bounded::CLUSTERS_AT_ONCE;
-use crate::memory::journal::{Entry, KEPT_DAYS, Page, days, start_of};
+use crate::memory::journal::{Entry, KEPT_DAYS, Page};
 use crate::model::Subject;
+use etcd_backup_core::day::{days, start_of};
 
 const DAY_KEY: &str = "day";
 const RECORD: &str = "record";
 /// The sort key of the account. No cluster has a slash in its name.
 const ACCOUNT: &str = "/account";
-/// The format that is written. Format 1 has other keys of findings. An entry in a later format counts as no record.
+/// The format that is written. Format 1 has other keys of findings. An entry in a later format is unreadable.
 const FORMAT: u64 = 2;
 /// A day of 500 clusters needs about 2 MB while it is read.
 const DAYS_AT_ONCE: usize = 16;
@@ -58,6 +59,7 @@ impl<'a> Journal<'a> {
             let earlier: Vec<_> = self.pages(today - 7.days(), today - 2.days()).try_collect().await?;
             pages.extend(earlier.into_iter().rfind(|(_, page)| !page.is_empty()));
         }
+        pages.values_mut().for_each(|page| page.retain(|_, entry| !entry.is_unreadable));
         Ok(pages)
     }
 
@@ -81,7 +83,8 @@ impl<'a> Journal<'a> {
 }
 
 fn entry_in(item: &Item) -> Option<(Subject, Entry)> {
-    let Stored { format, entry } = serde_json::from_str(item.get(RECORD)?).ok()?;
+    let stored = item.get(RECORD).and_then(|record| serde_json::from_str::<Stored>(record).ok());
+    let entry = stored.filter(|stored| stored.format <= FORMAT).map(|stored| stored.entry);
     let key = item.get(KEY)?;
-    (format <= FORMAT).then(|| ((key != ACCOUNT).then(|| key.into()), entry))
+    Some(((key != ACCOUNT).then(|| key.into()), entry.unwrap_or(Entry { is_unreadable: true, ..Entry::default() })))
 }

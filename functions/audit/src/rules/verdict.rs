@@ -239,10 +239,14 @@ fn inconclusive(context: &Context, cluster: &AuditedCluster, check: &Check) -> F
 /// An attempt of the check is over, and no check was recorded since it began.
 fn crashed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let record = &cluster.records?.daily_run;
-    let attempts = &record.latest()?.jobs[Job::Check];
+    let jobs = &record.latest()?.jobs;
+    let attempts = &jobs[Job::Check];
     let began_at = attempts.failing_since?;
     let checked_at = cluster.check().map_or(Timestamp::MIN, |check| check.began_at);
-    if record.is_leased(context.now) && attempts.attempted_at == Some(began_at) || checked_at >= began_at {
+    // The lease belongs to the job that has begun last.
+    let has_lease =
+        record.is_leased(context.now) && Job::ALL.iter().all(|job| jobs[*job].attempted_at <= Some(began_at));
+    if has_lease || checked_at >= began_at {
         return None;
     }
     let message = format!(

@@ -37,6 +37,10 @@ fn clusters_that_could_not_be_restored() {
     };
     assert_snapshot!(found(|account| lease(account, "22T07:31")), @"");
     assert_snapshot!(found(|account| lease(account, "22T07:25")), @"not_restorable");
+    assert_snapshot!(found(|account| {
+        lease(account, "22T07:31");
+        records(account).daily_run.entries[0].jobs[Job::Review].begin(time("22T07:29"));
+    }), @"not_restorable");
     // A crash doesn't hide that the check before it has failed.
     let after_refusal = audit_after(|account| {
         has_no_backup(account);

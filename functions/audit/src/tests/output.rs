@@ -183,11 +183,11 @@ fn the_calendar_has_a_row_for_the_backups_of_kops() {
 #[test]
 fn metrics_are_in_the_embedded_metric_format() {
     let audit = audit(&healthy("a"), NOW);
-    assert_snapshot!(metrics::lines(&audit, true, Some(0), time(NOW)).join("\n"), @r#"
+    assert_snapshot!(metrics::lines(&audit, true, Some(&[]), time(NOW)).join("\n"), @r#"
     {"BackupAgeHours":1.0,"Cluster":"k8s","FindingsCritical":0,"FindingsWarning":0,"_aws":{"CloudWatchMetrics":[{"Dimensions":[["Cluster"]],"Metrics":[{"Name":"BackupAgeHours"},{"Name":"FindingsCritical"},{"Name":"FindingsWarning"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
     {"FindingsCritical":0,"FindingsWarning":0,"NewFindingsCritical":0,"_aws":{"CloudWatchMetrics":[{"Dimensions":[[]],"Metrics":[{"Name":"FindingsCritical"},{"Name":"FindingsWarning"},{"Name":"NewFindingsCritical"}],"Namespace":"EtcdBackup"}],"Timestamp":1795332600000}}
     "#);
-    assert_eq!(metrics::lines(&audit, false, Some(0), time(NOW)).len(), 1);
+    assert_eq!(metrics::lines(&audit, false, Some(&[]), time(NOW)).len(), 1);
 }
 
 #[test]

@@ -141,6 +141,13 @@ fn a_missing_policy_explains_missing_snapshots() {
     days.account.policies.ours.clear();
     days.now += SignedDuration::from_hours(48);
     assert_eq!(days.audits(3).told(), "policy missing!");
+
+    // Also if their deadline had passed before.
+    let mut days = Days::new(false);
+    assert_eq!(days.morning('m'), "snapshot missing!");
+    days.account.policies.ours.clear();
+    let context = Context::new(Facts::new(&days.settings, &SHELL, days.now, &days.account));
+    assert_eq!(rules::run(&context).findings.iter().map(Finding::title).join(", "), "policy missing");
 }
 
 #[test]

@@ -26,6 +26,9 @@ pub struct Accepted {
     pub foreign_member_ids: BTreeSet<u64>,
     /// When a person has run `accept`. `None` if a check or a restore has chosen the cluster.
     pub by_person_at: Option<Timestamp>,
+    /// The ARN of that person, as the caller has reported it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub person: Option<String>,
     /// Whether this stands for a record that can't be read. Only `accept` or a finished restore may replace that.
     #[serde(skip)]
     pub is_unreadable: bool,

@@ -17,9 +17,6 @@ use crate::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use crate::shell::{Shell, ShellCommand};
 use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, Unchecked, in_other_region};
 
-/// A name that differs from that of another cluster in at most this many letters is probably mistyped.
-const TYPOS_MAX: usize = 2;
-
 /// Why a backup can't be found or opened. [`BackupError::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupError {
@@ -148,11 +145,7 @@ fn not_found_text(others: &Truncated<ClusterName, 50>, deletion: &Deletion, requ
         return in_other_region(cluster, region, shell, |shell| Request { shell, ..request.clone() }.again());
     }
     let what = format!("There is no etcd volume and no backup of {cluster} in {}.", shell.region);
-    let is_similar = |other: &&ClusterName| {
-        other.as_str().starts_with(&format!("{cluster}."))
-            || strsim::osa_distance(other.as_str(), cluster.as_str()) <= TYPOS_MAX
-    };
-    let similar = others.items.iter().filter(is_similar).join(" or ");
+    let similar = others.items.iter().filter(|other| cluster.may_mean(other)).join(" or ");
     if !similar.is_empty() {
         return advice!("{what} Did you mean {similar}?");
     }

@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use jiff::civil::Date;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::cluster::CLOCK_SKEW_MAX;
+use crate::day::day_of;
 use crate::format::sanitize;
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
 use crate::shell::{Shell, ShellCommand};
@@ -129,6 +131,16 @@ impl BackupStore {
             let name = file.strip_suffix(BACKUP)?;
             Some(KopsBackup { at: time_of_kops_backup(name)?, id: BackupId::Kops(name.into()) })
         })
+    }
+
+    /// The days, in UTC, of which it has a backup with both its files.
+    pub fn days(&self) -> BTreeSet<Date> {
+        let names = self.files.iter().filter_map(|file| file.strip_suffix(BACKUP));
+        // A name begins with its day, and most days have many backups.
+        let by_day = names.chunk_by(|name| name.get(..10));
+        let complete =
+            |name: &str| time_of_kops_backup(name).filter(|_| self.files.contains(&format!("{name}{BACKUP_DATA}")));
+        by_day.into_iter().filter_map(|(_, mut names)| names.find_map(complete)).map(day_of).collect()
     }
 
     /// The newest backup. Those with a future time in their name are skipped.

@@ -95,6 +95,7 @@ struct BackupsSpec {
 #[serde(rename_all = "camelCase", default)]
 struct ManagerSpec {
     backup_interval: Option<String>,
+    backup_retention_days: Option<u32>,
     #[serde(deserialize_with = "items")]
     env: Vec<Variable>,
 }
@@ -224,8 +225,28 @@ impl EtcdClusterSpec {
 
     /// The size of the database at which etcd refuses changes, if it isn't the default.
     pub fn quota_bytes(&self) -> Option<u64> {
-        let quota = self.manager.as_ref()?.env.iter().rfind(|variable| variable.name == "ETCD_QUOTA_BACKEND_BYTES")?;
-        quota.value.parse().ok().filter(|bytes| *bytes > 0)
+        self.variable("ETCD_QUOTA_BACKEND_BYTES")?.parse().ok().filter(|bytes| *bytes > 0)
+    }
+
+    /// How long etcd-manager keeps a backup of each day. `None` if it couldn't read the setting either.
+    ///
+    /// Source: etcd-manager `pkg/backupcontroller/cleanup.go`. Its hourly backups stay if the daily retention is shorter.
+    pub fn backup_retention(&self) -> Option<SignedDuration> {
+        let days = |count: u32| SignedDuration::from_hours(i64::from(count) * 24);
+        let read = |name: &str, default: u32| match self.variable(name).filter(|text| !text.is_empty()) {
+            None => Some(days(default)),
+            Some(text) if let Some(count) = text.strip_suffix('d') => count.parse().ok().map(days),
+            Some(text) if let Some(count) = text.strip_suffix('y') => days(count.parse().ok()?).checked_mul(365),
+            Some(text) => text.parse().ok(),
+        };
+        let in_days = self.manager.as_ref().and_then(|manager| manager.backup_retention_days);
+        let daily = read("ETCD_MANAGER_DAILY_BACKUPS_RETENTION", in_days.unwrap_or(365))?;
+        // Go's durations end at 292 years.
+        Some(daily.max(read("ETCD_MANAGER_HOURLY_BACKUPS_RETENTION", 7)?)).filter(|kept| *kept <= days(292 * 365))
+    }
+
+    fn variable(&self, name: &str) -> Option<&str> {
+        Some(&self.manager.as_ref()?.env.iter().rfind(|variable| variable.name == name)?.value)
     }
 }
 
@@ -270,6 +291,28 @@ spec:
         assert_eq!(main.backup_store(), Some("s3://state/k8s/backups/etcd/main"));
         let members = main.etcd_members.iter().map(|member| (member.encrypted_volume, member.volume_size));
         assert_eq!(Vec::from_iter(members), [(true, None), (false, Some(30))]);
+    }
+
+    #[test]
+    fn the_retention_is_that_of_etcd_manager() {
+        let env =
+            |name: &str, value: &str| format!("{{name: ETCD_MANAGER_{name}_BACKUPS_RETENTION, value: '{value}'}}");
+        for (days, variables, expected) in [
+            ("", String::new(), Some(365)),
+            ("35", String::new(), Some(35)),
+            ("3", String::new(), Some(7)),
+            ("3", env("HOURLY", "48h"), Some(3)),
+            ("35", env("DAILY", "20d"), Some(20)),
+            ("35", env("DAILY", "2y"), Some(730)),
+            ("35", env("DAILY", "720h0m0s"), Some(30)),
+            ("35", format!("{}, {}", env("DAILY", "20d"), env("DAILY", "40d")), Some(40)),
+            ("35", env("DAILY", "a month"), None),
+            ("35", env("DAILY", "4000000000y"), None),
+        ] {
+            let manager = format!("{{backupRetentionDays: {days}, env: [{variables}], other: [");
+            let spec = Spec::parse(SPEC.replace("{env: [", &manager).as_bytes()).unwrap();
+            assert_eq!(spec.main().unwrap().backup_retention().map(|it| it.as_hours() / 24), expected, "{manager}");
+        }
     }
 
     #[test]

@@ -55,6 +55,15 @@ fn entry_for<'a>(all: &'a mut Vec<IncidentEntry>, incident: &Incident) -> &'a mu
     entry
 }
 
+/// An incident that a person has accepted has ended then, and not when the second audit saw it.
+pub fn end_when_accepted(all: &mut [IncidentEntry], accepted_at: Option<Timestamp>) {
+    for entry in
+        all.iter_mut().filter(|one| one.incident.end == Some(End::Accepted) && accepted_at >= Some(one.began_at))
+    {
+        entry.ended_at = entry.ended_at.min(accepted_at);
+    }
+}
+
 /// Those that were open at any time of a day.
 pub fn of_day(all: &[IncidentEntry], day: Date) -> Vec<IncidentEntry> {
     all.iter().filter(|one| was_open_on(one.began_at, one.ended_at, day)).cloned().collect()

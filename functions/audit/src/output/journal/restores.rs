@@ -8,11 +8,12 @@ use etcd_backup_core::restore::Stage;
 use jiff::civil::Date;
 
 use crate::facts::cluster::AuditedCluster;
-use crate::memory::journal::{RestoreEntry, RestoreResult, day_of};
+use crate::memory::journal::{RestoreEntry, RestoreResult};
 use crate::model::source::Source::Records;
 use crate::rules::Results;
 use crate::rules::evidence::is_back;
 use crate::track::Context;
+use etcd_backup_core::day::day_of;
 
 /// A restore, and the last day that must have it.
 pub type Listed = (RestoreEntry, Date);
@@ -32,6 +33,11 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
             _ if restore.is_unfinished() => RestoreResult::Unfinished,
             _ => RestoreResult::GivenUp,
         },
+        started_by: restore.started_by.clone(),
+        data_at: Some(
+            restore.plan.metadata().map_or(restore.plan.backup.at, |data| data.state_at(restore.plan.backup.at)),
+        ),
+        ended_at: (!restore.is_unfinished()).then_some(restore.stage_began_at),
     });
     let is_recorded = all.iter().flat_map(|restore| restore.new_volumes()).any(|id| {
         let mut volumes = cluster.etcd.volumes_of_main();
@@ -40,7 +46,7 @@ pub fn of_cluster(context: &Context, results: &Results, cluster: &AuditedCluster
     let other = cluster.etcd.restored_at().filter(|_| context.account.has(Records) && !is_recorded);
     let other = other.map(|started_at| {
         let result = if is_back() { RestoreResult::Done } else { RestoreResult::Unproven };
-        RestoreEntry { id: None, started_at, result }
+        RestoreEntry { started_at, result, ..RestoreEntry::default() }
     });
     recorded.chain(other).collect()
 }
@@ -52,10 +58,14 @@ pub fn update<'a>(
     today: Date,
 ) -> Vec<Listed> {
     let results = BTreeMap::from_iter(recorded.map(|one| (one.started_at, one.result)));
+    let has_new_volumes = |one: &&RestoreEntry| matches!(one.result, RestoreResult::Done | RestoreResult::Unproven);
+    let finished = Vec::from_iter(seen.iter().filter(has_new_volumes).map(|one| one.started_at));
     let listed = seen.into_iter().filter_map(|one| {
+        // Nothing can prove a restore once a later one has replaced its volumes.
+        let replaced_at = finished.iter().copied().filter(|at| *at > one.started_at).min();
         let until = match results.get(&one.started_at) {
             Some(RestoreResult::Done) => return None,
-            Some(RestoreResult::Unfinished | RestoreResult::Unproven) => today,
+            Some(RestoreResult::Unfinished | RestoreResult::Unproven) => replaced_at.map_or(today, day_of),
             Some(RestoreResult::GivenUp) | None => day_of(one.started_at),
         };
         Some((one, until))
@@ -73,7 +83,18 @@ mod tests {
     use itertools::Itertools;
 
     use super::*;
-    use crate::memory::journal::{days, start_of};
+    use etcd_backup_core::day::{days, start_of};
+
+    #[test]
+    fn a_later_restore_ends_an_unproven_one() {
+        let [first, second, today] = [1, 2, 9].map(|day| jiff::civil::date(2026, 11, day));
+        let restore = |day, result| RestoreEntry { started_at: start_of(day), result, ..RestoreEntry::default() };
+        let unproven = restore(first, RestoreResult::Unproven);
+        for (result, expected) in [(RestoreResult::Done, second), (RestoreResult::GivenUp, today)] {
+            let listed = update([&unproven].into_iter(), vec![unproven.clone(), restore(second, result)], today);
+            assert_eq!(listed[0], (unproven.clone(), expected));
+        }
+    }
 
     /// Each word is a day, and each letter an audit that sees the restore of the first day as `d`one, `g`iven up,
     /// `u`nfinished or un`p`roven, or doesn't see it: `-`. An audit may change its own day, and the one before.
@@ -103,7 +124,11 @@ mod tests {
                         'u' => RestoreResult::Unfinished,
                         _ => RestoreResult::Unproven,
                     };
-                    let seen = (letter != '-').then(|| RestoreEntry { id: None, started_at: start_of(first), result });
+                    let seen = (letter != '-').then(|| RestoreEntry {
+                        started_at: start_of(first),
+                        result,
+                        ..RestoreEntry::default()
+                    });
                     let all = update(open.iter().flat_map(|(_, own)| own), Vec::from_iter(seen), today);
                     open.iter_mut().for_each(|(day, own)| add_to_day(own, &all, *day));
                 }

@@ -1,22 +1,25 @@
 //! One day of one cluster in a report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcd_backup_core::dlm::runs::DUE_AFTER;
-use etcd_backup_core::format::utc;
-use itertools::Itertools;
-use jiff::Timestamp;
+use etcd_backup_core::format::{reported, utc};
+use etcd_backup_core::ids::BackupId;
+use itertools::{Itertools, chain};
 use jiff::civil::Date;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
+use serde_json::Number;
 
 use crate::memory::history::{AUDITED_EVERY, End};
-use crate::memory::journal::{Entry, IncidentEntry, Presence, RestoreEntry, RunResult, Trial, day_of, was_open_on};
+use crate::memory::journal::{Entry, IncidentEntry, Presence, RestoreEntry, RunResult, Trial, minutes, was_open_on};
 use crate::model::key::FindingKey;
 use crate::model::kind::Kind;
+use etcd_backup_core::day::day_of;
 
 /// Without a record, all that is optional is `None`.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Day {
     pub day: Date,
     /// A tag may give a cluster any name.
@@ -34,6 +37,44 @@ pub struct Day {
     pub clean_up_failure: Option<String>,
     pub restores: Vec<RestoreEntry>,
     pub incidents: Vec<ReportedIncident>,
+    /// Those of the account too.
+    pub warnings: BTreeSet<Kind>,
+    pub critical_findings: BTreeSet<Kind>,
+    pub snapshot_retention_days: Option<Number>,
+    pub kops_retention_days: Option<Number>,
+    pub oldest_backup: Option<Timestamp>,
+    pub checked_backup: Option<BackupId>,
+    pub checked_backup_bytes: Option<u64>,
+    pub encrypted: Option<bool>,
+    pub replica_age_minutes: Option<i64>,
+    pub longest_backup_gap_minutes: Option<i64>,
+    pub longest_audit_gap_minutes: Option<i64>,
+    pub drills: Vec<Drill>,
+    pub deletion_accepted_at: Option<Timestamp>,
+    pub deletion_accepted_by: Option<String>,
+    pub no_record_reason: Option<NoRecord>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Drill {
+    pub started_at: Timestamp,
+    pub result: Trial,
+    /// `None` unless it has passed.
+    pub seconds: Option<i64>,
+}
+
+/// Why a day has no record. The text follows a number of days.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+pub enum NoRecord {
+    #[strum(to_string = "before the stack's first audit")]
+    BeforeFirstAudit,
+    #[strum(to_string = "on which no audit has recorded all clusters")]
+    NoAudit,
+    #[strum(to_string = "whose entry is damaged, or from a later version")]
+    Unreadable,
+    #[strum(to_string = "on which the audit didn't see the cluster")]
+    NotSeen,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
@@ -41,6 +82,9 @@ pub struct Day {
 #[strum(serialize_all = "lowercase")]
 pub enum DayVerdict {
     Good,
+    /// It would be good without its warnings.
+    #[strum(to_string = "with warnings")]
+    Warning,
     Bad,
     /// Nothing was wrong, but no audit has seen a check of that day pass, or has judged a run.
     Unproven,
@@ -91,11 +135,15 @@ enum Ending {
 }
 
 impl Day {
-    pub(super) fn without_record(day: Date, cluster: String) -> Self {
-        Self { day, cluster, ..Self::default() }
+    pub(super) fn without_record(day: Date, cluster: String, why: NoRecord) -> Self {
+        Self { day, cluster, no_record_reason: Some(why), ..Self::default() }
     }
 
-    pub(super) fn new(day: Date, cluster: String, entry: Entry, has_account_incident: bool, now: Timestamp) -> Self {
+    /// `of_account` is the account's entry of that day.
+    pub(super) fn new(day: Date, cluster: String, entry: Entry, of_account: &Entry, now: Timestamp) -> Self {
+        if entry.is_unreadable {
+            return Self::without_record(day, cluster, NoRecord::Unreadable);
+        }
         let runs = entry.runs.iter().map(|(at, result)| match result {
             RunResult::Taken => DailyRun::Taken,
             RunResult::Missed => DailyRun::Missed,
@@ -104,22 +152,27 @@ impl Day {
         });
         let number = |wanted| runs.clone().filter(|run| *run == wanted).count();
         let (daily_run, drill) = (runs.clone().max().unwrap_or(DailyRun::NotDue), entry.drills.values().max().copied());
-        let is_bad = daily_run == DailyRun::Missed
-            || [entry.check, drill].contains(&Some(Trial::Failed))
-            || !entry.lost_snapshots.is_empty()
-            || !entry.incidents.is_empty();
         // Until the check of this day, an audit relies on that of the day before.
         let is_checked = entry.check == Some(Trial::Passed) || day == day_of(now);
-        let is_proven = entry.was_restorable && is_checked && daily_run != DailyRun::Unknown;
+        let is_proven =
+            entry.was_restorable && is_checked && daily_run != DailyRun::Unknown && !of_account.is_unreadable;
+        let warnings = &entry.warnings | &of_account.warnings;
         let verdict = match entry.presence {
-            _ if is_bad => DayVerdict::Bad,
             Presence::Excluded => DayVerdict::Excluded,
             Presence::Deleted => DayVerdict::Deleted,
-            Presence::Audited if has_account_incident => DayVerdict::Bad,
-            Presence::Audited if is_proven => DayVerdict::Good,
-            Presence::Audited => DayVerdict::Unproven,
+            Presence::Audited if !of_account.incidents.is_empty() => DayVerdict::Bad,
+            Presence::Audited if !is_proven => DayVerdict::Unproven,
+            Presence::Audited if warnings.is_empty() => DayVerdict::Good,
+            Presence::Audited => DayVerdict::Warning,
         };
-        Self {
+        let drills = entry.drills.iter().map(|(at, result)| Drill {
+            started_at: *at,
+            result: *result,
+            seconds: entry.drill_seconds.get(at).copied(),
+        });
+        let (checked_backup, checked_backup_bytes) = entry.checked_backup.unzip();
+        let (deletion_accepted_at, by) = entry.accepted_deletion.map(|deletion| (deletion.at, deletion.by)).unzip();
+        let judged = Self {
             day,
             cluster,
             verdict,
@@ -135,6 +188,49 @@ impl Day {
             incidents: entry.incidents.iter().map(ReportedIncident::new).collect(),
             clean_up_failure: entry.clean_up_failure,
             restores: entry.restores,
+            warnings,
+            critical_findings: entry.criticals,
+            snapshot_retention_days: entry.kept.snapshot_retention.and_then(in_days),
+            kops_retention_days: entry.kept.kops_retention.and_then(in_days),
+            oldest_backup: entry.kept.oldest_backup,
+            checked_backup,
+            checked_backup_bytes,
+            encrypted: entry.kept.is_encrypted,
+            replica_age_minutes: entry.replica_age_minutes,
+            longest_backup_gap_minutes: entry.longest_gap.map(minutes),
+            longest_audit_gap_minutes: of_account.longest_gap.map(minutes),
+            drills: drills.collect(),
+            deletion_accepted_at,
+            deletion_accepted_by: by.flatten(),
+            no_record_reason: None,
+        };
+        if judged.has_failure() || !judged.incidents.is_empty() {
+            Self { verdict: DayVerdict::Bad, ..judged }
+        } else {
+            judged
+        }
+    }
+
+    /// Whether anything but an incident makes it bad.
+    fn has_failure(&self) -> bool {
+        self.daily_run == DailyRun::Missed
+            || [self.check, self.drill].contains(&Some(Trial::Failed))
+            || self.lost_snapshots > Some(0)
+            || !self.critical_findings.is_empty()
+    }
+
+    /// The deletion of a cluster makes no day bad if a person has accepted it, also on a later day.
+    pub(super) fn excuse_accepted_deletion(&mut self, of_account: &[ReportedIncident]) {
+        let is_deleted = self.state == Some(Presence::Deleted)
+            || self.deletion_accepted_at.is_some() && !of_account.iter().any(|one| one.was_open_on(self.day));
+        let is_accepted =
+            |one: &ReportedIncident| matches!(one.end, Ending::Accepted) && one.kinds == [Kind::VolumeMissing];
+        if self.verdict == DayVerdict::Bad
+            && is_deleted
+            && !self.has_failure()
+            && self.incidents.iter().all(is_accepted)
+        {
+            self.verdict = DayVerdict::Deleted;
         }
     }
 
@@ -145,6 +241,12 @@ impl Day {
             *incident = last.entry(incident.began_at).or_insert_with(|| incident.clone()).clone();
         }
     }
+}
+
+/// A whole number if it is one.
+fn in_days(retention: SignedDuration) -> Option<Number> {
+    let hours = retention.as_hours();
+    if hours % 24 == 0 { Some((hours / 24).into()) } else { Number::from_f64((hours as f64 / 0.24).round() / 100.0) }
 }
 
 impl ReportedIncident {
@@ -189,6 +291,18 @@ impl fmt::Display for ReportedIncident {
 impl fmt::Display for RestoreEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.id.as_deref().unwrap_or("one without the stack");
-        write!(f, "{id} at {} ({})", utc(self.started_at), self.result)
+        let details = chain!(
+            self.started_by.as_deref().map(|arn| format!(" by {}", reported(arn))),
+            self.data_at.map(|at| format!(", with the data of {}", utc(at))),
+            self.ended_at.map(|at| format!(", ended at {}", utc(at))),
+        );
+        write!(f, "{id} at {}{} ({})", utc(self.started_at), details.format(""), self.result)
+    }
+}
+
+impl fmt::Display for Drill {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = self.seconds.map_or_default(|seconds| format!(" in {seconds} s"));
+        write!(f, "{} ({}{time})", utc(self.started_at), self.result)
     }
 }

@@ -1,0 +1,147 @@
+"""The audit notices if kops's backups go before the retention in the cluster's spec ends.
+
+SEEDS=30 .venv/bin/python -m pytest -n 2 tests/audit/test_kops_retention.py
+"""
+
+import os
+import random
+from datetime import timedelta
+
+import pytest
+
+from harness.cases import cases
+from harness.kops_backups import KopsBackups
+from harness.stack import STORE, Stack, down, report
+
+NAME = "k8s.mycompany.tld"
+
+
+def with_40_days(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster(etcd_clusters=("main",))
+    cluster.write_spec(STORE, retention_days=90)
+    backups = KopsBackups(aws, cluster, STORE)
+    backups.write_days(39)
+    assert stack.run(minutes=30) == []
+    return stack, cluster, backups
+
+
+def test_a_script_that_deletes_most_days_is_critical_once_and_ends_when_they_are_back(aws):
+    stack, _, backups = with_40_days(aws)
+    assert stack.text.splitlines()[3].endswith(" 39 days")
+    assert "The oldest is 39 days old. kops keeps one of each day for 90 days." in aws.command("list", NAME).stdout
+    old = backups.times[:37]
+    backups.delete(old.__contains__)
+    assert stack.run(hours=1) == [f"CRITICAL: kops's backups were deleted for {NAME}"]
+    text = aws.messages[-1]["message"]
+    assert "37 days" in text and "2026-10-14 to 2026-11-19" in text and "versioning" in text
+    assert report(aws)["days"][-1]["critical_findings"] == ["retention_wrong"]
+    for at in old:
+        backups.write(at)
+    assert stack.run(minutes=30) == [f"RESOLVED: kops's backups were deleted for {NAME}"]
+
+
+@pytest.mark.parametrize("change", cases(["lower"], ["unlisted", "moved", "no-spec", "restored"]))
+def test_these_are_no_loss(aws, change):
+    stack, cluster, backups = with_40_days(aws)
+    if change == "lower":
+        cluster.write_spec(STORE, retention_days=10)
+        backups.thin_out(10)
+    elif change == "unlisted":
+        down(aws, "s3", "ListObjectsV2")
+    elif change == "moved":
+        cluster.write_spec(STORE, retention_days=90, backup_store=f"{STORE}/{NAME}/new/backups/etcd")
+    elif change == "no-spec":
+        aws.boto("s3").delete_object(**cluster.file_in(STORE, "cluster-completed.spec"))
+        backups.delete(lambda _: True)
+    else:
+        assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
+    subjects = stack.run(hours=1, only=("audit",))
+    assert "retention_wrong" not in {finding["kind"] for audit in stack.audits for finding in audit["findings"]}
+    assert subjects.count(f"A lower retention for {NAME}") == (change == "lower")
+
+
+class World:
+    """Only the audit runs, so all findings but those about kops's retention are ignored."""
+
+    def __init__(self, aws, seed):
+        self.aws, self.chance, self.log = aws, random.Random(seed), []
+        self.stack = Stack(aws, HOURLY_RETAIN_COUNT="0", RETAIN_COUNT="3")
+        self.cluster = self.stack.add_cluster(etcd_clusters=("main",))
+        self.in_spec = self.on_nodes = self.chance.choice([8, 12, 20])
+        self.cluster.write_spec(STORE, retention_days=self.in_spec)
+        self.backups = KopsBackups(aws, self.cluster, STORE)
+        self.backups.write_days(self.in_spec - 1)
+        self.is_parked = False
+        # Whether a day has gone too early, and not by a deletion.
+        self.has_expired = False
+        self.audits()
+
+    def audits(self):
+        """Three audits. Returns the messages about kops's retention."""
+        earlier = len(self.aws.messages)
+        for _ in range(3):
+            self.aws.advance(minutes=15)
+            self.aws.invoke("audit", {"alert": "changes"})
+            if not self.is_parked:
+                self.backups.write(self.aws.now)
+                promised = self.promised(hours=0)
+                self.backups.thin_out(self.on_nodes)
+                self.has_expired |= bool(promised - self.backups.days())
+        texts = [f"{one['subject']}\n{one['message']}" for one in self.aws.messages[earlier:]]
+        texts = [text for text in texts if "kops's" in text and "its spec keeps" in text or "lower retention" in text]
+        self.log += texts
+        return "\n".join(texts)
+
+    def promised(self, hours):
+        """The days that must stay for some more hours."""
+        first = (self.aws.now + timedelta(hours=hours) - timedelta(days=self.in_spec)).date()
+        return {day for day in self.backups.days() if day > first}
+
+    def check(self, condition, what):
+        assert condition, "\n".join([*self.log, f"{self.aws.now:%F %R} {what}"])
+
+    def expect_no_loss(self, notices=0):
+        told = self.audits()
+        self.check("has lost kops's backups" not in told, "a false loss")
+        self.check("go too early" not in told or self.has_expired, "a false warning")
+        self.check(told.count("A lower retention") == notices, "not one notice for each lower retention")
+
+    def pass_time(self):
+        self.aws.advance(hours=self.chance.choice([5, 16, 23, 47, 120]))
+        self.expect_no_loss()
+
+    def change_retention(self):
+        before, self.in_spec = self.in_spec, self.chance.choice([8, 12, 20])
+        self.cluster.write_spec(STORE, retention_days=self.in_spec)
+        if self.chance.random() < 0.5:
+            self.on_nodes = self.in_spec
+        self.expect_no_loss(notices=self.in_spec < before)
+
+    def replace_nodes(self):
+        self.on_nodes = self.in_spec
+        self.expect_no_loss()
+
+    def park_or_start(self):
+        self.is_parked = not self.is_parked
+        self.cluster.scale_groups(int(not self.is_parked))
+        self.expect_no_loss()
+
+    def delete_days(self):
+        # The oldest days may count as expired, and kops writes today's again.
+        days = sorted(self.promised(hours=3) - {self.aws.now.date()})[1:]
+        days = [day for day in days if self.aws.now.date() - day < timedelta(days=self.on_nodes - 2)]
+        deleted = self.chance.sample(days, min(len(days), self.chance.choice([1, 2, 20])))
+        self.backups.delete(lambda at: at.date() in deleted)
+        told = self.audits()
+        self.check(told.count("has lost kops's backups") == bool(deleted), f"not one alert for {deleted}")
+
+
+@pytest.mark.parametrize("seed", cases([], range(int(os.environ.get("SEEDS", "3")))))
+def test_no_false_alert_and_no_hidden_deletion(aws, seed):
+    world = World(aws, seed)
+    steps = [world.change_retention, world.replace_nodes, world.park_or_start, world.delete_days] * 2
+    steps += [world.pass_time] * 7
+    for step in world.chance.sample(steps, len(steps)):
+        world.log.append(f"{aws.now:%F %R} {step.__name__}: {world.in_spec}, {world.on_nodes}, {world.is_parked}")
+        step()
