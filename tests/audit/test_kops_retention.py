@@ -11,6 +11,8 @@ import pytest
 
 from harness.cases import cases
 from harness.kops_backups import KopsBackups
+from harness.programs import require
+from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack, down, report
 
 NAME = "k8s.mycompany.tld"
@@ -30,14 +32,15 @@ def test_a_script_that_deletes_most_days_is_critical_once_and_ends_when_they_are
     stack, _, backups = with_40_days(aws)
     assert stack.text.splitlines()[3].endswith(" 39 days")
     assert "The oldest is 39 days old. kops keeps one of each day for 90 days." in aws.command("list", NAME).stdout
-    old = backups.times[:37]
-    backups.delete(old.__contains__)
+    aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Enabled"})
+    backups.delete(lambda at: aws.now - at > timedelta(days=3))
     assert stack.run(hours=1) == [f"CRITICAL: kops's backups were deleted for {NAME}"]
     text = aws.messages[-1]["message"]
     assert "37 days" in text and "2026-10-14 to 2026-11-19" in text and "versioning" in text
     assert report(aws)["days"][-1]["critical_findings"] == ["retention_wrong"]
-    for at in old:
-        backups.write(at)
+    require("jq")
+    [undelete] = blocks("docs/guides/retention.md", "If kops's backups are deleted too early")
+    run_bash(aws, undelete)
     assert stack.run(minutes=30) == [f"RESOLVED: kops's backups were deleted for {NAME}"]
 
 

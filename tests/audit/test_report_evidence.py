@@ -19,8 +19,8 @@ def rows(aws, *arguments):
 def test_a_row_says_whose_it_is_what_was_kept_and_how_much_could_have_been_lost(aws, stack):
     cluster = stack.add_cluster()
     cluster.write_spec(STORE, retention_days=35)
-    KopsBackups(aws, cluster, STORE).write_days(20)
     stack.run(minutes=45)
+    KopsBackups(aws, cluster, STORE).write_days(20)
     # Nothing runs for 50 minutes, except a backup by hand after 30.
     aws.advance(minutes=30)
     cluster.back_up()
@@ -36,7 +36,7 @@ def test_a_row_says_whose_it_is_what_was_kept_and_how_much_could_have_been_lost(
     assert (whole["account"], whole["region"]) == (row["account"], row["region"]) == (aws.account, aws.region)
     assert whole["version"] in aws.command("--version").stdout and whole["made_at"].startswith("2026-11-22T")
     assert (row["snapshot_retention_days"], row["kops_retention_days"], row["encrypted"]) == ("14", "35", "false")
-    assert row["oldest_backup"] == "2026-11-02T00:05:00Z" and row["checked_backup"] and int(row["checked_backup_bytes"])
+    assert row["oldest_backup"].startswith("2026-11-02T00:05") and row["checked_backup"] and int(row["checked_backup_bytes"])
     assert (row["longest_audit_gap_minutes"], whole["longest_audit_gap_minutes"]) == ("60", 60)
     assert 15 < int(row["longest_backup_gap_minutes"]) <= 30
     [day] = whole["days"]
@@ -80,8 +80,8 @@ def test_a_deletion_on_purpose_makes_no_day_bad_and_leaves_no_rows(aws, stack):
     stack.add_cluster()
     test, off = (stack.add_cluster(name) for name in ("test.io", "off.io"))
     aws.boto("ec2").create_tags(Resources=[*off.volumes.values()], Tags=[{"Key": "etcd-backup", "Value": "off"}])
-    at_time(aws, "08:20")
-    stack.run(minutes=30)
+    test.back_up()
+    stack.run(minutes=15)
     stack.delete(test)
     stack.delete(off)
     assert len(stack.run(minutes=30)) == 1

@@ -17,10 +17,8 @@ def test_each_new_critical_finding_counts_for_its_cluster_and_has_attributes(aws
     stack.run(minutes=45, only=("audit",))
     assert metric(aws, "NewFindingsCritical", Cluster=NAME) == [1, 1]
     assert metric(aws, "NewFindingsCritical", Cluster="dev.io") == []
-    sent = calls_of(aws, "Publish")[-1].parameters
-    attributes = {
-        name: sent[key.replace(".Name", ".Value.StringValue")] for key, name in sent.items() if key.endswith(".Name")
-    }
+    sent = calls_of(aws, "Publish")[-1].parameters["MessageAttributes"]
+    attributes = {name: attribute["StringValue"] for name, attribute in sent.items()}
     assert (attributes["type"], attributes["severity"]) == ("alert", "critical")
     assert (json.loads(attributes["clusters"]), json.loads(attributes["kinds"])) == ([NAME], ["volume_missing"])
 

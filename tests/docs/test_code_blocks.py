@@ -172,13 +172,13 @@ def test_converge_only_takes_over_what_terraform_has_let_go(aws, shell):
 
 
 @pytest.mark.slow
-def test_monthly_snapshots_are_kept_as_the_page_on_settings_says(aws, shell):
+def test_monthly_snapshots_are_kept_as_the_guide_says(aws, shell):
     require("jq")
     cluster = aws.cluster(control_plane_nodes=1)
     aws.settings |= {"RETAIN_COUNT": "2", "HOURLY_RETAIN_COUNT": "0"}
     policy = aws.invoke("converge", {})["policy_id"]
     aws.advance(seconds=1)
-    [add] = blocks("docs/reference/settings.md", "Keep monthly snapshots")
+    [add] = blocks("docs/guides/retention.md", "Keep monthly snapshots")
     assert "cron(0 3 1 * ? *), 12 kept" in run_bash(aws, add, shell)
     aws.settings["RETAIN_COUNT"] = "3"
     assert aws.invoke("converge", {})["outcome"] == "changed"

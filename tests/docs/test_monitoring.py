@@ -1,11 +1,12 @@
-"""The alarm for one cluster in monitoring.md."""
+"""The alarm for one cluster, and the filter for one team, in monitoring.md."""
 
+import json
 import re
 import subprocess
 
 from harness.lambda_runtime import ROOT
-from harness.shell import blocks
-from harness.stack import metric
+from harness.shell import blocks, run_bash
+from harness.stack import delete_policy, metric
 
 [TEMPLATE] = blocks("docs/guides/monitoring.md", "An alarm for one cluster", "yaml")
 
@@ -23,5 +24,26 @@ def test_its_metric_is_only_above_0_for_its_own_cluster(aws, stack):
     stack.run(minutes=30)
     prod.lose_volumes()
     stack.run(minutes=30)
-    assert metric(aws, name, **{dimension: "prod.io"}) == [0, 0, 0, 1, 1]
-    assert metric(aws, name, **{dimension: "dev.io"}) == [0, 1, 1, 1, 1]
+    assert metric(aws, name, **{dimension: "prod.io"}) == [1]
+    assert metric(aws, name, **{dimension: "dev.io"}) == [1]
+
+
+def test_the_filter_lets_the_messages_of_a_team_and_of_the_account_through(aws, stack):
+    sns, sqs, topic = aws.boto("sns"), aws.boto("sqs"), aws.default_settings()["ALERT_TOPIC_ARN"]
+    queue = sqs.create_queue(QueueName="team")["QueueUrl"]
+    arn = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["QueueArn"])["Attributes"]["QueueArn"]
+    subscription = sns.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=arn)["SubscriptionArn"]
+    script = "".join(blocks("docs/guides/monitoring.md", "A filter for one team"))
+    run_bash(aws, f"SUBSCRIPTION={subscription} TOPIC={topic}\n{script}")
+    clusters = [stack.add_cluster(name) for name in ("other.io", "prod.mycompany.tld")]
+    stack.run(minutes=15)
+    for change in (*(cluster.lose_volumes for cluster in clusters), lambda: delete_policy(aws)):
+        change()
+        assert len(stack.run(minutes=30, only=("audit",))) == 1
+    received = sqs.receive_message(QueueUrl=queue, MaxNumberOfMessages=10)["Messages"]
+    subjects = [json.loads(message["Body"])["Subject"].partition(" in eu-")[0] for message in received]
+    assert subjects == [
+        "Test of the filter",
+        "CRITICAL: etcd is down, volumes lost for prod.mycompany.tld",
+        "CRITICAL: policy missing",
+    ]

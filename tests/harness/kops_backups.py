@@ -13,11 +13,16 @@ class KopsBackups:
     def __init__(self, aws: Aws, cluster: Cluster, store: str) -> None:
         self.aws, self.cluster, self.store = aws, cluster, store
         self.s3 = aws.boto("s3")
-        self.times: list[datetime] = []
+
+    def files(self) -> list[tuple[datetime, dict[str, str]]]:
+        """Those of all backups, also of the real ones, each with the time in its name."""
+        folder = self.cluster.file_in(self.store, "backups/etcd/main/20")
+        keys = [one["Key"] for one in self.s3.list_objects_v2(Bucket=folder["Bucket"], Prefix=folder["Key"]).get("Contents", [])]
+        return [(datetime.fromisoformat(key.split("/")[-2][:19]), folder | {"Key": key}) for key in keys]
 
     def write(self, at: datetime) -> None:
-        self.times.append(at)
-        for file in self._files(at):
+        for name in FILES:
+            file = self.cluster.file_in(self.store, f"backups/etcd/main/{at:%FT%TZ}-000001/{name}")
             self.s3.put_object(**file, Body=b"")
 
     def write_days(self, days: int) -> None:
@@ -26,21 +31,18 @@ class KopsBackups:
             self.write(self.aws.now.replace(hour=0, minute=5) - timedelta(days=age))
 
     def days(self) -> set[date]:
-        return {at.date() for at in self.times}
+        return {at.date() for at, _ in self.files()}
 
     def delete(self, is_deleted: Callable[[datetime], bool]) -> None:
-        for at in [*filter(is_deleted, self.times)]:
-            self.times.remove(at)
-            for file in self._files(at):
+        for at, file in self.files():
+            if is_deleted(at):
                 self.s3.delete_object(**file)
 
     def thin_out(self, retention_days: int) -> None:
         """Keeps the last hour, the first backup of each hour for a week, and the first of each day for the retention."""
-        kept = {at for at in self.times if self.aws.now - at < timedelta(hours=1)}
+        times = {at for at, _ in self.files()}
+        kept = {at for at in times if self.aws.now - at < timedelta(hours=1)}
         for period, days in (("%F %H", 7), ("%F", retention_days)):
-            young = (at for at in self.times if self.aws.now - at < timedelta(days=days))
+            young = (at for at in times if self.aws.now - at < timedelta(days=days))
             kept |= {*{f"{at:{period}}": at for at in sorted(young, reverse=True)}.values()}
         self.delete(lambda at: at not in kept)
-
-    def _files(self, at: datetime) -> list[dict[str, str]]:
-        return [self.cluster.file_in(self.store, f"backups/etcd/main/{at:%FT%TZ}-000001/{name}") for name in FILES]

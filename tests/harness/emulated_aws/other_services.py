@@ -82,7 +82,7 @@ def publish(aws: "EmulatedAws", call: Call) -> Answer:
         raise AwsError(
             "InvalidParameter", "Invalid parameter: Message Structure - No default entry in JSON message body"
         )
-    values = [value for name, value in parameters.items() if name.endswith(".Value.StringValue")]
+    values = [attribute.get("StringValue", "") for attribute in parameters.get("MessageAttributes", {}).values()]
     if not all(values) or sum(len(one.encode()) for one in (message, *values)) > 256 * 1024:
         raise AwsError("InvalidParameter", "Invalid parameter: a message attribute is empty or too long")
     answer = answer_by_moto(call)

@@ -102,7 +102,8 @@ impl KopsDays {
         let noted = |days| ShorterRetention { days, noted_on: today, last_expired: None };
         // Nodes keep the retention with which they have booted.
         let raised_from = (retention > self.retention).then(|| noted(in_days(self.retention)));
-        let mut shorter = self.shorter.clone().or(raised_from);
+        let is_agreed = |shorter: &ShorterRetention| retention < self.retention && shorter.days >= in_days(retention);
+        let mut shorter = self.shorter.clone().filter(|shorter| !is_agreed(shorter)).or(raised_from);
 
         let oldest = present.first().copied();
         let are_oldest = lost.partition_point(|day| Some(*day) < oldest);
@@ -115,14 +116,15 @@ impl KopsDays {
             shorter = Some(noted(age(lost[expired - 1], today)));
         }
         let mut shorter = shorter?;
-        let last_expired = shorter.last_expired.filter(|day| !present.contains(day));
+        let last_expired =
+            shorter.last_expired.filter(|day| !present.contains(day) && age(*day, today) <= in_days(retention));
         shorter.last_expired = lost.drain(..expired).next_back().or(last_expired);
 
         // kops deletes nothing while etcd is down, and only within an hour after it is back.
         let ran_on = present.range(..=today).nth_back(1).filter(|day| **day > shorter.noted_on);
         let is_over =
             oldest.zip(ran_on).is_some_and(|(oldest, ran_on)| age(oldest, *ran_on) > shorter.days + LATE_DAYS_MAX);
-        (!is_over && shorter.days < in_days(retention)).then_some(shorter)
+        (!is_over).then_some(shorter)
     }
 }
 
@@ -229,6 +231,7 @@ mod tests {
             ("l30 +15", "early"),
             ("l30 +15 s5", "early"),
             ("l30 +15 l1000 +4", ""),
+            ("d39-39 +1", ""),
             ("d39-39 d38-38", "1 early"),
         ] {
             assert_eq!(after(steps), expected, "{steps}");

@@ -66,8 +66,8 @@ fn the_text_names_what_is_no_finding() {
     assert_snapshot!(audit.text, @"
     OK: 1 cluster can be restored (eu-west-2, account 123456789012)
 
-    CLUSTER  RESTORABLE  NEWEST BACKUP  DAILY   LAST DRILL   SNAPSHOT LOCK
-    k8s      yes         60 min ago     14/14   never        -
+    CLUSTER  RESTORABLE  NEWEST BACKUP  DAILY   LAST DRILL   SNAPSHOT LOCK  OLDEST
+    k8s      yes         60 min ago     14/14   never        -              21 days
     Checked at 2026-11-22 07:00 UTC.
 
     kops's backups weren't searched, and its control files weren't checked, because no state store is set. Name it with --state, or in the stack's parameter StateStore.
@@ -114,8 +114,9 @@ fn the_table_fits_80_columns_whatever_the_name_is() {
     for name in ["k8s", "dev.mycompany.tld", "k8s.eu-west-2.production.platform.mycompany.tld"] {
         let mut account = healthy("a");
         account.with_control_plane.insert(name.into(), 3);
-        let text = audit(&account, NOW).text;
-        let table = text.split("\n\n").nth(1).unwrap();
+        let mut audit = audit(&account, NOW);
+        audit.fit(80);
+        let table = audit.text.split("\n\n").nth(1).unwrap();
         assert!(table.contains(name) && table.lines().all(|line| line.len() <= 80), "{table}");
     }
 }
