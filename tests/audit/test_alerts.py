@@ -297,6 +297,9 @@ def test_drills_leave_nothing_although_reads_lag_and_two_are_kept(aws, cluster):
     for _ in range(3):
         assert aws.invoke("restore", {"cluster": NAME, "action": "drill"})["warnings"] == []
     assert resources(aws) == before and len(calls_of(aws, "DeleteVolume")) > 6
+    # The journal has had an hour to record them.
+    aws.advance(hours=1)
+    aws.invoke("restore", {"cluster": NAME, "action": "drill"})
     item = aws.boto("dynamodb").get_item(TableName="restores", Key={"cluster": {"S": f"{NAME}/drill"}})["Item"]
     assert len(json.loads(item["record"]["S"])["entries"]) == 2
 

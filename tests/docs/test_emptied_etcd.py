@@ -1,4 +1,4 @@
-"""Follows what alerts.md and the alerts say about an etcd that is emptied under a running API server."""
+"""Follows what lost-data.md and the alerts say about an etcd that is emptied under a running API server."""
 
 import re
 from contextlib import ExitStack
@@ -13,7 +13,7 @@ from harness.shell import blocks, section
 from harness.stack import STORE, Stack
 
 NAME = "k8s.mycompany.tld"
-ALERTS = "docs/runbooks/alerts.md"
+CHECK = ("docs/runbooks/lost-data.md", "1. Check whether your data is there")
 CREATED = "backups/etcd/main/control/etcd-cluster-created"
 
 
@@ -47,9 +47,9 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
     stack.run(minutes=30)
     replaced = aws.messages[-1]["message"]
     assert "is missing in the state store" in missing and "may have lost its data" in replaced
-    check = blocks(ALERTS, "not_restorable")[0].strip()
+    check = blocks(*CHECK)[0].strip()
     assert check in missing.splitlines() and check in replaced.splitlines()
-    for text in (missing, replaced, section(ALERTS, "not_restorable").replace("`", "")):
+    for text in (missing, replaced, section(*CHECK).replace("`", "")):
         assert "a few times" in text and "each answer is NotFound, or younger than the data that you expect" in text
 
     with ExitStack() as at_end:

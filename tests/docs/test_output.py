@@ -173,9 +173,10 @@ def test_failed_upgrade(aws, tmp_path):
         warnings = re.findall("^Warning: (?:.+\n)+", page.screen("warning"), re.MULTILINE)
         page.show("warning", *[warning for warning in warnings if "1.33" in warning])
         cluster.write_spec(STORE, kubernetes="1.33.4", etcd=ETCD)
-        [command] = blocks(page.path, "4. Restore")
+        [command] = blocks(page.path, "5. Restore")
         plan = run_bash(aws, f"{command.strip()} --dry-run")
         assert "upgraded" not in plan and "Kubernetes 1.33.4" in " ".join(plan.split())
+        page.show("contents", re.search("  Contents .*", plan)[0])
         assert "is done" in run_bash(aws, f"{command.strip()} --yes")
 
 

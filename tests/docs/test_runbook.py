@@ -15,8 +15,8 @@ pytestmark = pytest.mark.slow
 
 RUNBOOK = "docs/runbooks/lost-cluster.md"
 [PREPARE] = blocks(RUNBOOK, "1. Prepare")
-AUDIT, RESTORE, RESUME, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:5]]
-[AT] = re.findall("`(--at .*?)`", section(RUNBOOK, "3. Read the plan"))
+AUDIT, BACK_UP, RESTORE, RESUME, WATCH = [PREPARE + block for block in blocks(RUNBOOK)[1:6]]
+[AT] = re.findall("`(--at .*?)`", section(RUNBOOK, "4. Read the plan"))
 TYPED = "k8s.mycompany.tld\n"
 
 
@@ -53,8 +53,11 @@ def test_a_lost_cluster_is_restored_without_a_stack(aws, cluster, shell):
 def test_the_last_step_is_the_rollback(aws, cluster):
     aws.has_stack = False
     [old] = cluster.volumes.values()
+    backed_up = run_bash(aws, BACK_UP)
+    aws.advance(minutes=1)
     printed = run_bash(aws, RESTORE, typed=TYPED)
-    [snapshot] = [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id == old]
+    first, snapshot = [snapshot.id for snapshot in aws.ec2.snapshots.values() if snapshot.volume_id == old]
+    assert first in backed_up
     aws.advance(minutes=10)
     plan = run_bash(aws, last_command_in(printed))
     done = run_bash(aws, last_command_in(plan), typed=TYPED)

@@ -81,10 +81,11 @@ def test_the_volumes_of_a_cluster_that_died_long_ago_stop_paging(aws, way_out):
 
 
 def audit_allows_the_recycle_bin(aws):
-    """Whether the audit in step 2 of lost-cluster.md looks as that step demands."""
-    step = ("docs/runbooks/lost-cluster.md", "2. Confirm the loss")
-    [(restorable, words)] = re.findall('`RESTORABLE (\\w+)`, "(.*?)", and no other critical finding', section(*step))
-    [command] = blocks(*step)
+    """Whether the audit in step 2 of lost-cluster.md looks as the section on the Recycle Bin demands."""
+    page = "docs/runbooks/lost-cluster.md"
+    demands = section(page, "If the Recycle Bin has the volumes")
+    [(restorable, words)] = re.findall('`RESTORABLE (\\w+)`, "(.*?)", and no other critical finding', demands)
+    [command] = blocks(page, "2. Confirm the loss")
     printed = run_bash(aws, f"{command.strip()} || true")
     [cell] = re.findall(f"RESTORABLE .*\\n{NAME} +(\\S+)", printed)
     critical = re.findall("^CRITICAL  .*\n(.*)", printed, re.MULTILINE)

@@ -229,7 +229,7 @@ def _call(aws: Any, arguments: list[str]) -> str:
             parameters[name] = dict(pair.split("=") for pair in values[0].split(","))
         elif kind == "integer":
             parameters[name] = int(values[0])
-        elif values[0][0] in "[{":
+        elif kind != "string" and values[0][0] in "[{":
             parameters[name] = json.loads(values[0])
         else:
             parameters[name] = values if kind == "list" else values[0]

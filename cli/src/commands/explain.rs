@@ -23,7 +23,8 @@ const PAGES: [(&str, &[Topic]); 4] = [
     ("Basics", pages!(".": "getting-started", "concepts", "testing")),
     (
         "Runbooks",
-        pages!("runbooks": "lost-cluster", "one-lost-member", "change-members", "undo-a-deletion", "roll-back",
+        pages!("runbooks": "no-answer", "lost-cluster", "lost-data", "no-quorum",
+            "one-lost-member", "change-members", "undo-a-deletion", "roll-back",
             "deleted-cluster", "on-purpose", "failed-upgrade", "etcd-is-full", "restore-by-hand", "alerts", "errors"),
     ),
     (

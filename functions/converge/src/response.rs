@@ -152,10 +152,10 @@ fn schedule_row(schedule: &Schedule) -> Option<(&'static str, String)> {
 
 fn locks_will_begin(mode: LockMode) -> String {
     format!(
-        "\n\nWhen converge manages the policy, a stack will begin to lock snapshots in the mode {mode}: one of each \
-         cluster every day for up to {DAILY_LOCK_DAYS} days, and the last good one for {LONG_LOCK_DAYS} days after a \
-         loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while \
-         it is locked. The stack's parameter SnapshotLock changes this."
+        "\n\nWhen converge manages the policy, a stack will begin to lock snapshots in the mode {mode}. Each day, it \
+         locks one snapshot of each cluster for up to {DAILY_LOCK_DAYS} days. It locks the last good snapshot for \
+         {LONG_LOCK_DAYS} days after a loss, after a deletion that nobody accepts, or after one day without DLM's \
+         snapshots. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this."
     )
 }
 

@@ -107,7 +107,7 @@ fn missing_resources_are_created() {
     To change:
       create dlm-policy "etcd data lifecycle policy"
 
-    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance. Each day, it locks one snapshot of each cluster for up to 7 days. It locks the last good snapshot for 90 days after a loss, after a deletion that nobody accepts, or after one day without DLM's snapshots. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
     "#);
 }
 
@@ -457,7 +457,7 @@ fn without_consent_the_plan_says_how_to_continue() {
       update dlm-policy "etcd data lifecycle policy"
         tag managed-by: (none) → etcd-backup
 
-    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance. Each day, it locks one snapshot of each cluster for up to 7 days. It locks the last good snapshot for 90 days after a loss, after a deletion that nobody accepts, or after one day without DLM's snapshots. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
     When converge manages the policy, a stack will also begin to delete its snapshots of control-plane root volumes that no longer exist, once they are past the retention of their schedule. That includes those that exist today, and no snapshot of etcd. The stack's parameter DeleteRootSnapshots changes this.
 
@@ -476,7 +476,7 @@ fn without_consent_the_plan_says_how_to_continue() {
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy'
     etcd-backup converge --region eu-west-2
 
-    When converge manages the policy, a stack will begin to lock snapshots in the mode governance: one of each cluster every day for up to 7 days, and the last good one for 90 days after a loss or one day without DLM's snapshots, unless the cluster was deleted. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
+    When converge manages the policy, a stack will begin to lock snapshots in the mode governance. Each day, it locks one snapshot of each cluster for up to 7 days. It locks the last good snapshot for 90 days after a loss, after a deletion that nobody accepts, or after one day without DLM's snapshots. Nobody can delete a snapshot while it is locked. The stack's parameter SnapshotLock changes this.
 
     This waits for your consent:
     - converge takes snapshots beside the other DLM policy, so volumes may get each one twice.

@@ -23,7 +23,8 @@ pub fn with_screen(audit: Audit, context: &Context, account: &str) -> Audit {
     let after = paragraphs([notes(audit.unchecked.iter()), orphans(&audit, context)]);
     let all = chain!(before, findings(&audit.findings), after).collect_vec();
     let text = all.iter().join("\n\n");
-    let narrow_table = table(&audit, true);
+    // Only the CLI knows the width of its terminal.
+    let narrow_table = if context.shell.has_events { String::new() } else { table(&audit, true) };
     Audit { text, narrow_table, paragraphs: if audit.findings.is_empty() { Vec::new() } else { all }, ..audit }
 }
 
