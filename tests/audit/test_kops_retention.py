@@ -34,14 +34,24 @@ def test_a_script_that_deletes_most_days_is_critical_once_and_ends_when_they_are
     assert "The oldest is 39 days old. kops keeps one of each day for 90 days." in aws.command("list", NAME).stdout
     aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Enabled"})
     backups.delete(lambda at: aws.now - at > timedelta(days=3))
-    assert stack.run(hours=1) == [f"CRITICAL: kops's backups were deleted for {NAME}"]
+    assert stack.run(hours=1) == [f"CRITICAL: kops's backups are being deleted for {NAME}"]
     text = aws.messages[-1]["message"]
     assert "37 days" in text and "2026-10-14 to 2026-11-19" in text and "versioning" in text
     assert report(aws)["days"][-1]["critical_findings"] == ["retention_wrong"]
     require("jq")
     [undelete] = blocks("docs/guides/retention.md", "If kops's backups are deleted too early")
     run_bash(aws, undelete)
-    assert stack.run(minutes=30) == [f"RESOLVED: kops's backups were deleted for {NAME}"]
+    assert stack.run(minutes=30) == [f"RESOLVED: kops's backups are being deleted for {NAME}"]
+
+
+def test_the_end_of_a_deletion_says_what_is_still_gone(aws):
+    stack, _, backups = with_40_days(aws)
+    backups.delete(lambda at: aws.now - at > timedelta(days=3))
+    stack.run(minutes=30)
+    aws.advance(hours=24)
+    stack.run(minutes=45)
+    [resolved] = [one["message"] for one in aws.messages if one["subject"].startswith("RESOLVED")]
+    assert f"{NAME} still lacks kops's backups of 37 days." in resolved
 
 
 @pytest.mark.parametrize("change", cases(["lower"], ["unlisted", "moved", "no-spec", "restored"]))
@@ -117,7 +127,7 @@ class World:
     def change_retention(self):
         before, self.in_spec = self.in_spec, self.chance.choice([8, 12, 20])
         self.cluster.write_spec(STORE, retention_days=self.in_spec)
-        if self.chance.random() < 0.5:
+        if self.is_parked or self.chance.random() < 0.5:
             self.on_nodes = self.in_spec
         self.expect_no_loss(notices=self.in_spec < before)
 
@@ -128,6 +138,7 @@ class World:
     def park_or_start(self):
         self.is_parked = not self.is_parked
         self.cluster.scale_groups(int(not self.is_parked))
+        self.on_nodes = self.in_spec
         self.expect_no_loss()
 
     def delete_days(self):

@@ -103,6 +103,19 @@ def test_a_deletion_on_purpose_makes_no_day_bad_and_leaves_no_rows(aws, stack):
     assert "accepted by a person at 2026-11-22 09:31 UTC" in whole["text"]
 
 
+def test_a_cluster_that_is_created_again_on_the_day_of_its_deletion_is_judged_as_usual(aws, stack):
+    cluster = stack.add_cluster()
+    stack.run(minutes=30)
+    stack.delete(cluster)
+    stack.run(minutes=30)
+    assert aws.command("accept", NAME, "--yes").returncode == 0
+    stack.run(hours=3)
+    stack.create(cluster)
+    stack.run(hours=1)
+    [day] = report(aws)["days"]
+    assert (day["state"], day["verdict"]) == ("audited", "good") and day["longest_backup_gap_minutes"] < 60
+
+
 def test_a_loss_stays_bad_if_the_cluster_is_deleted_and_accepted_afterwards(aws, stack):
     cluster = stack.add_cluster()
     stack.run(minutes=30)

@@ -348,3 +348,10 @@ def test_each_policy_fits_into_iam_with_the_longest_parameters(stores):
     assert max(size(one["PolicyDocument"]) for one in stack.of_type("AWS::IAM::ManagedPolicy").values()) <= 6144
     for function in functions(stack).values():
         assert sum(size(policy) for policy in function["Policies"] if isinstance(policy, dict)) <= 10240
+
+
+def test_the_stated_length_of_the_parameters_fits_into_the_environment_of_lambda(aws):
+    stated = re.search(r"about ([\d,]+) characters together", (ROOT / "docs/reference/limits.md").read_text())[1]
+    names = re.findall(r"^        ([A-Z_]+): !", (ROOT / "template.yaml").read_text(), re.MULTILINE)
+    others = {name: aws.default_settings().get(name, "") for name in names}
+    assert int(stated.replace(",", "")) + len(json.dumps(others)) <= 4096

@@ -40,6 +40,9 @@ pub struct Matter {
     pub clusters: Vec<String>,
     /// The kinds of its findings.
     pub kinds: Vec<String>,
+    /// Whether it concerns the whole account beside `clusters`, so that each team must get it.
+    #[serde(skip)]
+    pub is_also_of_account: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +68,7 @@ pub enum Urgency {
 
 impl Matter {
     pub fn alert(severity: Urgency, kind: &str) -> Self {
-        Self { r#type: MessageType::Alert, severity, clusters: Vec::new(), kinds: vec![kind.to_owned()] }
+        Self { r#type: MessageType::Alert, severity, kinds: vec![kind.to_owned()], ..Self::default() }
     }
 
     pub fn of_cluster(r#type: MessageType, cluster: &impl ToString) -> Self {
@@ -86,7 +89,7 @@ impl Matter {
         let all = [
             word("type", json!(self.r#type)),
             word("severity", json!(self.severity)),
-            list("clusters", &self.clusters),
+            list("clusters", &self.clusters).filter(|_| !self.is_also_of_account),
             list("kinds", &self.kinds),
         ];
         all.into_iter().flatten().collect()

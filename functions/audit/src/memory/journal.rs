@@ -46,7 +46,7 @@ pub struct Entry {
     pub warnings: BTreeSet<Kind>,
     /// The same for critical findings, except the deletion of the cluster, which may be on purpose.
     pub criticals: BTreeSet<Kind>,
-    /// How long each drill that has passed took.
+    /// How long each drill took to pass or fail.
     pub drill_seconds: BTreeMap<Timestamp, i64>,
     pub kept: Kept,
     /// The backup that `check` has read, and the size of its database.

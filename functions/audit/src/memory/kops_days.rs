@@ -25,7 +25,7 @@ pub struct Listing {
     pub days: BTreeSet<Date>,
 }
 
-/// Whose backups they are. If any of this changes, the ledger begins anew with the backups that exist.
+/// Whose backups they are. With another origin, the ledger begins anew with the backups that exist.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Origin {
     /// The URL of the backup store.
@@ -59,14 +59,24 @@ pub struct ShorterRetention {
     pub last_expired: Option<Date>,
 }
 
+impl Origin {
+    /// `first_day` is that of the oldest backup. If it is older than the keys, somebody has only written those again.
+    fn continues(&self, old: &Self, first_day: Option<Date>) -> bool {
+        let has_older_backup = first_day.is_some() && first_day < self.keys_written_at.map(day_of);
+        (&self.url, self.accepted_at) == (&old.url, old.accepted_at)
+            && (self.keys_written_at == old.keys_written_at || has_older_backup)
+    }
+}
+
 impl KopsDays {
     /// The ledger after a listing.
     pub fn after(old: Option<&Self>, Listing { origin, retention, days: listed }: Listing, now: Timestamp) -> Self {
         let today = day_of(now);
         let is_promised = |day: &Date| is_promised(*day, retention, now) && Some(*day) > origin.accepted_at.map(day_of);
+        let first_day = listed.first().copied();
         let present = BTreeSet::from_iter(listed.into_iter().filter(is_promised));
         let (mut deleted, mut shorter) = (BTreeMap::new(), None);
-        if let Some(old) = old.filter(|old| old.origin == origin) {
+        if let Some(old) = old.filter(|old| origin.continues(&old.origin, first_day)) {
             deleted = old.deleted.clone();
             deleted.retain(|day, _| is_promised(day) && !present.contains(day));
             let mut lost = old.kept().filter(|day| is_promised(day) && !present.contains(day)).collect_vec();
@@ -100,8 +110,10 @@ impl KopsDays {
     ) -> Option<ShorterRetention> {
         let in_days = |retention: SignedDuration| (retention - CLOCK_ERROR_ALLOWED).as_hours().div_euclid(24) as i32;
         let noted = |days| ShorterRetention { days, noted_on: today, last_expired: None };
-        // Nodes keep the retention with which they have booted.
-        let raised_from = (retention > self.retention).then(|| noted(in_days(self.retention)));
+        // Nodes keep the retention with which they have booted. Older backups show that this was a longer one.
+        let reach = present.first().zip(present.range(..=today).next_back()).map_or(0, |(from, to)| age(*from, *to));
+        let raised_from = Some(noted(in_days(self.retention)))
+            .filter(|old| retention > self.retention && reach <= old.days + LATE_DAYS_MAX);
         let is_agreed = |shorter: &ShorterRetention| retention < self.retention && shorter.days >= in_days(retention);
         let mut shorter = self.shorter.clone().filter(|shorter| !is_agreed(shorter)).or(raised_from);
 
@@ -155,6 +167,7 @@ mod tests {
     /// `+3` lets three days pass, with an audit on each, `p3` does so while the cluster is parked, and `s3` without audits.
     /// `r20` is a new retention in the spec, `n20` one on the nodes, `l20` a lifecycle rule, and `d3-9` deletes the
     /// backups that are 3 to 9 days old. `u` brings them back, `a` is an accepted rebuild, and `m` moves the backups.
+    /// `k` writes the keys again, and `K` deletes the cluster and creates it again.
     fn after(steps: &str) -> String {
         let mut now = "2026-11-22T12:00Z".parse::<Timestamp>().unwrap();
         let mut store = BTreeSet::from_iter(days(day_of(now) - 39.days(), day_of(now)));
@@ -173,6 +186,8 @@ mod tests {
                 "u" => store.extend(versions.drain(..)),
                 "a" => (origin.accepted_at, store) = (Some(now), BTreeSet::new()),
                 "m" => (origin.url, store) = ("moved".to_owned(), BTreeSet::new()),
+                "k" => origin.keys_written_at = Some(now),
+                "K" => (origin.keys_written_at, store) = (Some(now), BTreeSet::new()),
                 _ => {}
             }
             for number in (passing.min(1)..=passing).rev() {
@@ -208,7 +223,10 @@ mod tests {
             ("r10 r40 +3", ""),
             ("a +3", ""),
             ("m +3", ""),
+            ("K +3", ""),
             ("d3-39", "37"),
+            ("d3-39 k", "37"),
+            ("r7 r40 d7-39", "33"),
             ("d20-20 +5", "1"),
             ("d20-20 d5-6", "1 2"),
             ("d38-39", "2"),

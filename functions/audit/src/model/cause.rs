@@ -377,7 +377,7 @@ impl Cause {
             }
             // "Not restorable" would read as if the backups were gone.
             DataLoss { .. } => "data may be lost",
-            KopsDaysDeleted(_) => "kops's backups were deleted",
+            KopsDaysDeleted(_) => "kops's backups are being deleted",
             KopsDaysExpireEarly => "kops's backups go too early",
             OldData => "no good new backups",
             NoCheck if severity == Severity::Critical => Watched::Checks.title(),

@@ -145,7 +145,8 @@ fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedClu
     let drills = cluster.records.into_iter().flat_map(|records| &records.drills.entries);
     for drill in drills.filter(|drill| drill.is_conclusive() && is_of_day(&drill.started_at)) {
         entry.drills.insert(drill.started_at, if drill.stage == Stage::Done { Trial::Passed } else { Trial::Failed });
-        entry.drill_seconds.extend(drill.drill_seconds().map(|seconds| (drill.started_at, seconds)));
+        let seconds = drill.cancelled.map(|(_, at)| at.duration_since(drill.plan.began_at).as_secs());
+        entry.drill_seconds.extend(seconds.map(|seconds| (drill.started_at, seconds)));
     }
     let gone = context.tracked(cluster).ledger.runs().flat_map(|(.., run)| &run.gone);
     entry.lost_snapshots.extend(gone.filter(|(_, found_at)| is_of_day(found_at)).map(|(id, _)| id.clone()));

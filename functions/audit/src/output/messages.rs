@@ -51,7 +51,8 @@ pub fn alert(audit: &Audit, told: &[Finding], is_reminder: bool, invocation: &In
     let others = (told.len() < audit.findings.len())
         .then(|| format!("There are other findings. To see all:\n{}", invocation.shell.audit(None)).into());
     let clusters = chain!(worst(told), told).flat_map(Finding::all_clusters);
-    let matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
+    let mut matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
+    matter.is_also_of_account = told.iter().any(|finding| finding.all_clusters().next().is_none());
     message(matter, &subject, chain!(findings(told), others), audit, invocation)
 }
 
@@ -152,8 +153,20 @@ fn resolved_alert(
         |one: &&Finding| one.all_clusters().next().is_none() || one.all_clusters().any(|name| clusters.contains(name));
     let warnings = list(audit.findings.iter().filter(is_theirs).map(|finding| <&str>::from(finding.kind())).unique());
     let warnings = if warnings.is_empty() { warnings } else { format!("These warnings stand: {warnings}.") };
-    let matter = matter(MessageType::Resolved, Urgency::Info, clusters.iter().copied(), kinds_of(incidents));
-    message(matter, &subject, paragraphs([resolved, missed_runs(context, incidents), warnings]), audit, invocation)
+    let mut matter = matter(MessageType::Resolved, Urgency::Info, clusters.iter().copied(), kinds_of(incidents));
+    matter.is_also_of_account = incidents.iter().any(|(cluster, _)| cluster.is_none());
+    let lacking = clusters.iter().filter_map(|name| {
+        let days = context.tracked(context.clusters.get(*name)?).kops_days.as_ref()?.deleted.len();
+        (days > 0).then(|| format!("{name} still lacks kops's backups of {}.", count(days, "day")))
+    });
+    let lacking = limited(lacking.collect_vec().into_iter(), CLUSTERS_MAX, "cluster").join("\n");
+    message(
+        matter,
+        &subject,
+        paragraphs([resolved, missed_runs(context, incidents), lacking, warnings]),
+        audit,
+        invocation,
+    )
 }
 
 /// Sentences about the daily runs that DLM has missed in these incidents. No warning repeats them.
@@ -198,7 +211,7 @@ fn matter<'a>(
 ) -> Matter {
     let clusters = clusters.into_iter().unique().map(ToString::to_string).collect();
     let kinds = kinds.into_iter().unique().map(|kind| <&str>::from(kind).to_owned()).collect();
-    Matter { r#type, severity, clusters, kinds }
+    Matter { r#type, severity, clusters, kinds, is_also_of_account: false }
 }
 
 /// An e-mail is read in a proportional font, so it has the news first, and no table.

@@ -121,7 +121,7 @@ impl Report {
         self.days = clusters.into_iter().flat_map(|(name, own)| self.filled(name, own)).collect();
         self.days.chunk_by_mut(|one, next| one.cluster == next.cluster).for_each(Day::share_ends_of_incidents);
         self.account_incidents = ReportedIncident::joined(&self.account_incidents);
-        self.days.iter_mut().for_each(|day| day.excuse_accepted_deletion(&self.account_incidents));
+        self.days.iter_mut().for_each(Day::excuse_accepted_deletion);
         let of_account = (!self.account_incidents.is_empty()).then_some(Verdict::Bad);
         self.verdict = verdict_on(&self.days).into_iter().chain(of_account).min().unwrap_or(Verdict::Incomplete);
         let Origin { account, region, made_at, version } = &self.origin;

@@ -58,7 +58,7 @@ pub fn message(audit: &Audit, report: Result<Report, String>, is_confirmed: bool
     let each_day = advice!("The journal has each day, also as CSV.").topic("report").to_string();
     let parts = chain!([format!("{heading}\nNow: {state}")], paragraphs, [orphans, each_day]);
     let severity = if verdict == Verdict::Good && !is_critical { Urgency::Info } else { Urgency::Warning };
-    let matter = Matter { r#type: MessageType::Report, severity, clusters, kinds: Vec::new() };
+    let matter = Matter { r#type: MessageType::Report, severity, clusters, ..Matter::default() };
     // A good week must not read like the end of an incident that has begun today.
     let today = if is_critical { "CRITICAL now; the week was " } else { "" };
     let subject = invocation.subject(&format!("Weekly report of the etcd backups: {today}{verdict}"));

@@ -78,6 +78,7 @@ pub fn new_gaps(context: &Context, subject: &Subject, began_at: Option<Timestamp
     let Some(cluster) = context.clusters.get(name).filter(|cluster| is_listed && cluster.deletion().is_none()) else {
         return Vec::new();
     };
+    let began_at = began_at.filter(|at| Some(*at) > cluster.deleted_at());
     let since = last_audit_at.unwrap_or(now - AUDITED_EVERY);
     let newest_first =
         cluster.backups.iter().map(|backup| backup.at.min(now)).merge_by(began_at, |one, other| one > other);

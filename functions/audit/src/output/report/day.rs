@@ -59,7 +59,7 @@ pub struct Day {
 pub struct Drill {
     pub started_at: Timestamp,
     pub result: Trial,
-    /// `None` unless it has passed.
+    /// Until it has passed or failed. Entries of format 1 lack it.
     pub seconds: Option<i64>,
 }
 
@@ -204,11 +204,10 @@ impl Day {
             deletion_accepted_by: by.flatten(),
             no_record_reason: None,
         };
-        if judged.has_failure() || !judged.incidents.is_empty() {
-            Self { verdict: DayVerdict::Bad, ..judged }
-        } else {
-            judged
-        }
+        // The cluster may have been created again since.
+        let is_excused = |one: &ReportedIncident| deletion_accepted_at.is_some() && one.is_accepted_deletion();
+        let is_bad = judged.has_failure() || !judged.incidents.iter().all(is_excused);
+        if is_bad { Self { verdict: DayVerdict::Bad, ..judged } } else { judged }
     }
 
     /// Whether anything but an incident makes it bad.
@@ -220,16 +219,9 @@ impl Day {
     }
 
     /// The deletion of a cluster makes no day bad if a person has accepted it, also on a later day.
-    pub(super) fn excuse_accepted_deletion(&mut self, of_account: &[ReportedIncident]) {
-        let is_deleted = self.state == Some(Presence::Deleted)
-            || self.deletion_accepted_at.is_some() && !of_account.iter().any(|one| one.was_open_on(self.day));
-        let is_accepted =
-            |one: &ReportedIncident| matches!(one.end, Ending::Accepted) && one.kinds == [Kind::VolumeMissing];
-        if self.verdict == DayVerdict::Bad
-            && is_deleted
-            && !self.has_failure()
-            && self.incidents.iter().all(is_accepted)
-        {
+    pub(super) fn excuse_accepted_deletion(&mut self) {
+        let is_excused = !self.has_failure() && self.incidents.iter().all(ReportedIncident::is_accepted_deletion);
+        if self.state == Some(Presence::Deleted) && is_excused {
             self.verdict = DayVerdict::Deleted;
         }
     }
@@ -268,6 +260,10 @@ impl ReportedIncident {
             },
             alert_sent: entry.was_sent,
         }
+    }
+
+    fn is_accepted_deletion(&self) -> bool {
+        matches!(self.end, Ending::Accepted) && self.kinds == [Kind::VolumeMissing]
     }
 
     pub fn was_open_on(&self, day: Date) -> bool {

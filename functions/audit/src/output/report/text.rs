@@ -9,7 +9,7 @@ use itertools::{Itertools, chain};
 
 use super::day::DailyRun;
 use super::{Day, DayVerdict, Report, ReportedIncident, Verdict, verdict_on};
-use crate::memory::journal::{Presence, RestoreEntry};
+use crate::memory::journal::{Presence, RestoreEntry, Trial};
 use crate::output::text::limited;
 
 /// How many dates, incidents or restores a line has.
@@ -65,7 +65,7 @@ fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
     let longest =
         |label: &str, field: fn(&Day) -> Option<i64>| line(label, days.iter().filter_map(field).max().map(in_words));
     let drills = days.iter().flat_map(|day| &day.drills);
-    let slowest = drills.clone().filter_map(|drill| drill.seconds).max();
+    let slowest = drills.clone().filter(|drill| drill.result == Trial::Passed).filter_map(|drill| drill.seconds).max();
     let slowest = slowest.map_or_default(|seconds| format!(", in at most {}", count(seconds as usize, "second")));
     let lines = [
         Some(format!("{name}: {}", list(chain!(verdict.map(|it| it.to_string()), gone)))),
@@ -73,9 +73,12 @@ fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
         reasons,
         line("Warnings", BTreeSet::from_iter(days.iter().flat_map(|day| &day.warnings)).into_iter().map(<&str>::from)),
         line("Deleted on purpose", days.iter().filter_map(accepted_deletion)),
-        line("Retention", retention(last)),
+        line("Retention", retention(days)),
         last.oldest_backup.map(|at| format!("Oldest backup: {}", utc(at))),
-        last.encrypted.map(|all| format!("Volumes: {}", if all { "encrypted" } else { "NOT all encrypted" })),
+        days.iter()
+            .filter_map(|day| day.encrypted)
+            .min()
+            .map(|all| format!("Volumes: {}", if all { "encrypted" } else { "NOT all encrypted" })),
         longest("Longest time without a new backup", |day| day.longest_backup_gap_minutes),
         longest("Highest age of the replica's newest backup", |day| day.replica_age_minutes),
         Some(format!("Daily runs: {} of {}", sum(|day| day.runs_taken), sum(|day| day.runs_due))),
@@ -101,9 +104,12 @@ fn accepted_deletion(day: &Day) -> Option<String> {
     Some(format!("accepted at {}{by}", utc(day.deletion_accepted_at?)))
 }
 
-fn retention(day: &Day) -> impl Iterator<Item = String> {
-    let tiers = [("snapshots", &day.snapshot_retention_days), ("kops's backups", &day.kops_retention_days)];
-    tiers.into_iter().filter_map(|(tier, days)| Some(format!("{tier} for {} days", days.as_ref()?)))
+/// Each retention that a tier has had, in their order.
+fn retention(days: &[Day]) -> impl Iterator<Item = String> {
+    let of_snapshots = days.iter().filter_map(|day| day.snapshot_retention_days.as_ref()).dedup().join(", then ");
+    let of_kops = days.iter().filter_map(|day| day.kops_retention_days.as_ref()).dedup().join(", then ");
+    let tiers = [("snapshots", of_snapshots), ("kops's backups", of_kops)];
+    tiers.into_iter().filter(|(_, days)| !days.is_empty()).map(|(tier, days)| format!("{tier} for {days} days"))
 }
 
 /// It is never rounded down.
