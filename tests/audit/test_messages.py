@@ -61,10 +61,10 @@ def test_an_alert_only_has_the_clusters_concerned(aws, stack):
 def test_the_daily_list_is_a_reminder_and_each_message_is_a_line_of_the_log(aws, stack):
     cluster = stack.add_cluster()
     morning(aws, stack)
-    at_time(aws, "07:05")
+    at_time(aws, "06:05")
     stack.run(minutes=15)
     cluster.lose_volumes()
-    stack.run(minutes=45)
+    stack.run(minutes=105)
     aws.restore({"cluster": NAME})
     aws.settings["RETAIN_COUNT"] = "20"
     stack.run(hours=2)
@@ -238,7 +238,8 @@ def test_resolved_names_no_run_of_an_earlier_outage(aws, stack):
     morning(aws, stack)
     aws.dlm_misses_runs = True
     morning(aws, stack)
-    assert f"CRITICAL: snapshot missing for {NAME}" in stack.run(minutes=30)
+    assert stack.run(minutes=30) == []
+    assert aws.messages[-1]["subject"].startswith(f"CRITICAL: snapshot missing for {NAME}")
     aws.dlm_misses_runs = False
     assert stack.run(hours=2) == [f"RESOLVED: snapshot missing for {NAME}"] and "has missed" in last_text(aws)
     aws.boto("dlm").update_lifecycle_policy(PolicyId=next(iter(aws.policies)), State="DISABLED")

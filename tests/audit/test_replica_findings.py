@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from harness.command import without_control_codes
 from harness.programs import require
 from harness.replica import BUCKET, REGION, Replica
 from harness.shell import run_bash
@@ -158,11 +159,9 @@ def test_a_replica_that_falls_behind_is_told_once(aws, stack, replica):
     replica.stop()
     assert stack.run(hours=2) == [] and stack.text.startswith("OK")
     assert stack.run(minutes=45) == [f"WARNING: replica stale for {NAME}"]
-    assert (
-        "REPLICA" in stack.text
-        and "  2 h  " in stack.text
-        and max(map(len, stack.text.split("\n\n")[1].splitlines())) <= 80
-    )
+    assert "REPLICA" in stack.text and "  2 h  " in stack.text
+    on_terminal = without_control_codes(aws.command("audit", terminal=True, columns=80).stdout).splitlines()
+    assert [len(line) <= 80 for line in on_terminal if "REPLICA" in line or "  2 h  " in line] == [True, True]
     replica.start()
     assert stack.run(minutes=30) == [] and stack.text.startswith("OK")
     assert stack.audits[-1]["clusters"][0]["latest_replica"].startswith(f"{aws.now:%F}T")

@@ -36,7 +36,11 @@ def test_a_row_says_whose_it_is_what_was_kept_and_how_much_could_have_been_lost(
     assert (whole["account"], whole["region"]) == (row["account"], row["region"]) == (aws.account, aws.region)
     assert whole["version"] in aws.command("--version").stdout and whole["made_at"].startswith("2026-11-22T")
     assert (row["snapshot_retention_days"], row["kops_retention_days"], row["encrypted"]) == ("14", "35", "false")
-    assert row["oldest_backup"].startswith("2026-11-02T00:05") and row["checked_backup"] and int(row["checked_backup_bytes"])
+    assert (
+        row["oldest_backup"].startswith("2026-11-02T00:05")
+        and row["checked_backup"]
+        and int(row["checked_backup_bytes"])
+    )
     assert (row["longest_audit_gap_minutes"], whole["longest_audit_gap_minutes"]) == ("60", 60)
     assert 15 < int(row["longest_backup_gap_minutes"]) <= 30
     [day] = whole["days"]
@@ -72,7 +76,7 @@ def test_an_unknown_name_is_refused_and_an_unreadable_day_is_no_evidence(aws, st
         item = {"day": {"S": "2026-11-22"}, "cluster": {"S": NAME}, "record": {"S": record}}
         aws.boto("dynamodb").put_item(TableName="journal", Item=item)
         whole = report(aws)
-        assert (whole["verdict"], whole["days"][0]["no_record_reason"]) == ("incomplete", "unreadable")
+        assert (whole["verdict"], whole["days"][0]["unrecorded_because"]) == ("incomplete", "unreadable")
     assert "1 day before the stack's first audit" in report(aws, **{"from": "2026-11-21"})["text"]
 
 
@@ -104,7 +108,7 @@ def test_a_deletion_on_purpose_makes_no_day_bad_and_leaves_no_rows(aws, stack):
 
 
 def test_a_cluster_that_is_created_again_on_the_day_of_its_deletion_is_judged_as_usual(aws, stack):
-    cluster = stack.add_cluster()
+    cluster, _ = stack.add_cluster(), stack.add_cluster("other.io")
     stack.run(minutes=30)
     stack.delete(cluster)
     stack.run(minutes=30)
@@ -112,8 +116,9 @@ def test_a_cluster_that_is_created_again_on_the_day_of_its_deletion_is_judged_as
     stack.run(hours=3)
     stack.create(cluster)
     stack.run(hours=1)
-    [day] = report(aws)["days"]
-    assert (day["state"], day["verdict"]) == ("audited", "good") and day["longest_backup_gap_minutes"] < 60
+    [day] = report(aws, clusters=[NAME])["days"]
+    assert (day["state"], day["verdict"]) == ("audited", "good"), json.dumps(day)
+    assert day["longest_backup_gap_minutes"] < 60
 
 
 def test_a_loss_stays_bad_if_the_cluster_is_deleted_and_accepted_afterwards(aws, stack):

@@ -17,7 +17,10 @@ class KopsBackups:
     def files(self) -> list[tuple[datetime, dict[str, str]]]:
         """Those of all backups, also of the real ones, each with the time in its name."""
         folder = self.cluster.file_in(self.store, "backups/etcd/main/20")
-        keys = [one["Key"] for one in self.s3.list_objects_v2(Bucket=folder["Bucket"], Prefix=folder["Key"]).get("Contents", [])]
+        keys = [
+            one["Key"]
+            for one in self.s3.list_objects_v2(Bucket=folder["Bucket"], Prefix=folder["Key"]).get("Contents", [])
+        ]
         return [(datetime.fromisoformat(key.split("/")[-2][:19]), folder | {"Key": key}) for key in keys]
 
     def write(self, at: datetime) -> None:

@@ -188,7 +188,9 @@ def test_60_days_with_the_defaults(aws):
     sent = [message["subject"].partition(" of the etcd")[0] for message in aws.messages]
     assert sent == ["Weekly report", "New parameters", *["Weekly report"] * 8]
     report = aws.messages[-1]["message"]
-    assert "Daily runs: 7 of 7" in report and "Deleted: 31 root snapshots" in report, report
+    assert "Daily runs: 7 of 7" in report and "Cleaned up: 31 snapshots of root volumes that had expired" in report, (
+        report
+    )
     assert aws.invoke("audit", SCHEDULED_EVENT)["text"].startswith("OK")
     assert "etcd backups: good in" in aws.messages[-1]["subject"]
     days = aws.invoke("audit", {"action": "report", "from": min(truth)})["days"]
@@ -208,10 +210,13 @@ def test_a_snapshot_that_cannot_be_deleted_holds_up_no_other_and_is_reported(aws
     stack.run(minutes=15, only=("restore",))
     aws.invoke("audit", {"alert": "changes"})
     assert len(snapshots_of(aws, root)) == 1
-    assert "Deleted: 1 root snapshot\nNot deleted, because ec2:DeleteSnapshot" in aws.command("report").stdout
+    assert (
+        "1 snapshot of root volumes that had expired\nNot cleaned up, because ec2:DeleteSnapshot"
+        in aws.command("report").stdout
+    )
     aws.settings["DELETE_ROOT_SNAPSHOTS"] = "false"
     stack.run(minutes=30)
-    assert "Not deleted" not in aws.command("report").stdout
+    assert "Not cleaned up" not in aws.command("report").stdout
 
 
 @pytest.mark.slow

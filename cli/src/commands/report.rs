@@ -43,7 +43,7 @@ const LATER_FIELDS: [&str; 14] = [
     "longest_audit_gap_minutes",
     "deletion_accepted_at",
     "deletion_accepted_by",
-    "no_record_reason",
+    "unrecorded_because",
 ];
 
 #[derive(Args)]

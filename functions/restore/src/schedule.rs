@@ -118,7 +118,7 @@ async fn work_on(
         let due = due.filter(|due| may_begin && due.work.is_of_drill() == is_of_drills);
         let (work, run) = due.map(|Due { work, run, .. }| (work, run)).unzip();
         let needs_lease = matches!(work, Some(Work::Attempt(_)));
-        if (needs_lease || has_lease || work == Some(Work::DropWork))
+        if (needs_lease || has_lease || work == Some(Work::DropJobs))
             && !save(context, cluster, run, needs_lease, has_lease).await?
         {
             // Another invocation was faster.
@@ -135,7 +135,7 @@ async fn work_on(
                 let newest = store.backup_store(&MAIN.into()).and_then(|main| main.newest_backup(Timestamp::now()));
                 cluster.newest_backup_at = newest.map(|backup| backup.at);
             }
-            Work::DropWork => {}
+            Work::DropJobs => {}
             Work::DeleteRecords => {
                 context.records.delete(&cluster.name).await?;
                 tracing::info!("records of a deleted cluster expired");

@@ -114,7 +114,7 @@ impl Report {
     pub fn completed(mut self, named: &BTreeSet<String>) -> Self {
         let mut clusters = BTreeMap::from_iter(named.iter().map(|name| (name.clone(), BTreeMap::new())));
         for day in mem::take(&mut self.days) {
-            if day.no_record_reason.is_none_or(|why| why == NoRecord::Unreadable) {
+            if day.unrecorded_because.is_none_or(|why| why == NoRecord::Unreadable) {
                 clusters.entry(day.cluster.clone()).or_default().insert(day.day, day);
             }
         }

@@ -45,7 +45,7 @@ pub enum Work {
     /// List kops's backups. See [`awaits_backup`].
     LookForBackup,
     /// Save that a cluster which is gone has less work, because the audit would wait for it.
-    DropWork,
+    DropJobs,
     DeleteRecords,
 }
 
@@ -109,8 +109,8 @@ pub fn next(cluster: &ScheduledCluster, settings: &Settings, now: Timestamp) -> 
         (Work::Attempt(job), in_ec2.as_ref().map_or(since, |in_ec2| since.min(run_at(records, in_ec2, settings))))
     } else if done.is_empty() && is_free && in_ec2.as_ref().is_some_and(|it| awaits_backup(name, records, it, now)) {
         (Work::LookForBackup, now)
-    } else if in_ec2.is_none() && may_do(Work::DropWork) && records.daily_run.latest().is_some_and(|it| *it != run) {
-        (Work::DropWork, now)
+    } else if in_ec2.is_none() && may_do(Work::DropJobs) && records.daily_run.latest().is_some_and(|it| *it != run) {
+        (Work::DropJobs, now)
     } else if records.drills.needs_work(now) && !done.contains(&Work::FollowDrill) {
         // A drill that has begun comes before all others.
         (Work::FollowDrill, Timestamp::MIN)

@@ -103,7 +103,7 @@ impl Example {
                 }
                 Work::FollowDrill => records.drills.entries[0].stage = Stage::Done,
                 Work::LookForBackup => cluster.newest_backup_at = self.newest_backup_at,
-                Work::DropWork => records.daily_run.entries = vec![run],
+                Work::DropJobs => records.daily_run.entries = vec![run],
                 Work::DeleteRecords => *records = Remembered::default(),
             }
         }
@@ -210,7 +210,7 @@ fn a_change_between_two_reviews() {
         (|it| it.accept(|accepted| accepted.by_person_at = Some(time("07:59"))), "Check Lock CleanUp Review"),
         (|it| it.accept(|accepted| accepted.by_person_at = Some(time("06:59"))), ""),
         (|it| it.in_ec2().is_off = true, "Review"),
-        (|it| it.cluster.in_ec2 = None, "DropWork"),
+        (|it| it.cluster.in_ec2 = None, "DropJobs"),
         (|it| it.cluster.records.drills.entries[0].stage = Stage::CreatingVolumes, "FollowDrill"),
         // Only a new backup of kops can show that etcd works with the members that are left.
         (|it| it.detach(1), ""),

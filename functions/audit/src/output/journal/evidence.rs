@@ -12,9 +12,8 @@ use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::AUDITED_EVERY;
 use crate::memory::journal::{DAY, Entry, Kept, minutes};
 use crate::model::Subject;
-use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::model::kind::Severity;
+use crate::model::kind::{Kind, Severity};
 use crate::model::source::EC2;
 use crate::model::source::Source::{Snapshots, StateStore};
 use crate::rules::Results;
@@ -24,17 +23,28 @@ use crate::track::Context;
 pub type Gap = (Timestamp, Timestamp);
 
 /// The findings that are sent, or were. Without its records, the audit sends each finding at once.
+///
+/// The deletion of a cluster is left out, because it may be on purpose.
 pub fn confirmed<'a>(context: &Context, results: &'a Results) -> HashMap<&'a Subject, Vec<&'a Finding>> {
     let is_confirmed = |finding: &&Finding| {
         let history = &context.account.memory.of(&finding.cluster).history;
         context.account.memory_failure.is_some()
             || finding.keys().iter().any(|key| history.is_confirmed(key, context.now))
     };
-    results.symptoms.iter().filter(is_confirmed).into_group_map_by(|finding| &finding.cluster)
+    let is_deletion = |finding: &Finding| {
+        let cluster = finding.cluster.as_ref().and_then(|name| context.clusters.get(name));
+        finding.kind() == Kind::VolumeMissing && cluster.is_some_and(|cluster| cluster.deletion().is_some())
+    };
+    results
+        .symptoms
+        .iter()
+        .filter(|finding| !is_deletion(finding))
+        .filter(is_confirmed)
+        .into_group_map_by(|finding| &finding.cluster)
 }
 
 pub fn add_findings(entry: &mut Entry, confirmed: &[&Finding]) {
-    for finding in confirmed.iter().filter(|finding| finding.cause != Cause::ClusterDeleted) {
+    for finding in confirmed {
         let kinds = if finding.severity == Severity::Critical { &mut entry.criticals } else { &mut entry.warnings };
         kinds.insert(finding.kind());
     }

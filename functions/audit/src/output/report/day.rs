@@ -14,8 +14,9 @@ use serde_json::Number;
 
 use crate::memory::history::{AUDITED_EVERY, End};
 use crate::memory::journal::{Entry, IncidentEntry, Presence, RestoreEntry, RunResult, Trial, minutes, was_open_on};
+use crate::model::cause::Cause;
 use crate::model::key::FindingKey;
-use crate::model::kind::Kind;
+use crate::model::kind::{Kind, Severity};
 use etcd_backup_core::day::day_of;
 
 /// Without a record, all that is optional is `None`.
@@ -52,7 +53,7 @@ pub struct Day {
     pub drills: Vec<Drill>,
     pub deletion_accepted_at: Option<Timestamp>,
     pub deletion_accepted_by: Option<String>,
-    pub no_record_reason: Option<NoRecord>,
+    pub unrecorded_because: Option<NoRecord>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -136,7 +137,7 @@ enum Ending {
 
 impl Day {
     pub(super) fn without_record(day: Date, cluster: String, why: NoRecord) -> Self {
-        Self { day, cluster, no_record_reason: Some(why), ..Self::default() }
+        Self { day, cluster, unrecorded_because: Some(why), ..Self::default() }
     }
 
     /// `of_account` is the account's entry of that day.
@@ -202,7 +203,7 @@ impl Day {
             drills: drills.collect(),
             deletion_accepted_at,
             deletion_accepted_by: by.flatten(),
-            no_record_reason: None,
+            unrecorded_because: None,
         };
         // The cluster may have been created again since.
         let is_excused = |one: &ReportedIncident| deletion_accepted_at.is_some() && one.is_accepted_deletion();
@@ -223,6 +224,7 @@ impl Day {
         let is_excused = !self.has_failure() && self.incidents.iter().all(ReportedIncident::is_accepted_deletion);
         if self.state == Some(Presence::Deleted) && is_excused {
             self.verdict = DayVerdict::Deleted;
+            self.incidents.iter_mut().for_each(|one| one.title = Cause::ClusterDeleted.title(Severity::Critical));
         }
     }
 

@@ -46,7 +46,7 @@ impl Report {
 
 fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
     let name = sanitize(&days[0].cluster);
-    let reasons = days.iter().filter_map(|day| day.no_record_reason).sorted().dedup_with_count();
+    let reasons = days.iter().filter_map(|day| day.unrecorded_because).sorted().dedup_with_count();
     let reasons = line("No record", reasons.map(|(number, why)| format!("{} {why}", count(number, "day"))));
     let Some(last) = days.iter().rfind(|day| day.state.is_some()) else {
         return format!("{name}: no record\n{}", reasons.unwrap_or_default());
