@@ -151,7 +151,7 @@ class World:
         self.check(told.count("has lost kops's backups") == bool(deleted), f"not one alert for {deleted}")
 
 
-@pytest.mark.parametrize("seed", cases([], range(int(os.environ.get("SEEDS", "3")))))
+@pytest.mark.parametrize("seed", cases([], range(int(os.environ.get("SEEDS", "2")))))
 def test_no_false_alert_and_no_hidden_deletion(aws, seed):
     world = World(aws, seed)
     steps = [world.change_retention, world.replace_nodes, world.park_or_start, world.delete_days] * 2

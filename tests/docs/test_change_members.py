@@ -37,7 +37,7 @@ def check_of_step_5(aws, member):
 def check_of_step_6(aws):
     """The findings that the reader must solve first, in the last audit that the step asks for."""
     before, after = STEP_6.split(AUDIT)
-    [options] = re.findall("wasn't checked, repeat it with `(.*?)`", before)
+    [options] = re.findall("hasn't checked something. In that case, repeat the audit with `(.*?)`", before)
     [(critical, prefix)] = re.findall(r"solve a critical \[`(\w+)`.* that begins with `(\w+)`", after)
     printed = run_bash(aws, f"{AUDIT.strip()} || [ $? = 3 ]")
     if re.search("(not|n't) checked", printed):

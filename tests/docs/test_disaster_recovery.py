@@ -176,7 +176,7 @@ def remove_tags(aws, id, text):
 def follow_step_7(aws, cluster, volumes):
     """With the tags and the options that the page names, in the shell that has the new state store."""
     step = section(PAGE, "Recover the cluster").partition("### 7.")[2]
-    [tags] = re.findall("remove their tags (.*?), or DLM", step)
+    [tags] = re.findall(r"remove their tags (.*?)\. Otherwise DLM", step)
     if "`TargetTags`" in step and "TARGET_TAGS" in aws.settings:
         tags += f" and `{aws.settings['TARGET_TAGS'].partition('=')[0]}`"
     options = [] if aws.has_stack else re.search("no stack, add `(.*?)`", step)[1].split()

@@ -70,7 +70,7 @@ def test_each_day_one_daily_snapshot_is_read_and_locked(aws, settings, mode):
     aws.page_size = 1
     audit = aws.invoke("audit", {})
     assert audit["clusters"][0]["locked_until"].startswith("2026-12-01T07:3") and not audit["findings"]
-    assert re.search(f"^{cluster.name} .* 2026-12-01$", audit["text"], re.MULTILINE)
+    assert re.search(f"^{cluster.name} .* 2026-12-01 ", audit["text"], re.MULTILINE)
     assert "locked until 2026-12-01 07:3" in aws.invoke("audit", {"widgetContext": {}})
 
 
