@@ -29,13 +29,19 @@ def page_of(aws, text):
     return " ".join(run_bash(aws, re.search("More: (.*)", text)[1]).split())
 
 
+def linked_page(aws, text, topic):
+    """A page to which that first page links."""
+    assert f"(etcd-backup explain {topic})" in page_of(aws, text)
+    return page_of(aws, f"More: etcd-backup explain {topic}")
+
+
 def test_a_deleted_namespace_is_undone_without_a_restore(aws, tmp_path):
     shop(aws, aws.cluster(control_plane_nodes=1), with_later=False)
     # The emulated AWS would renew the Leases in a new snapshot, and so break the checksums of the log.
     aws.after_each_call.append(lambda _: [setattr(one, "live_until", None) for one in aws.ec2.snapshots.values()])
     first, undo, back_up, *_ = first_steps(aws)
     assert "etcd-backup restore" not in invoke_offered(aws, first)["text"]
-    assert "a namespace or some objects Undo a deletion" in page_of(aws, first)
+    assert "a namespace or some objects, undo the deletion" in page_of(aws, first)
     assert "deleted, undo that instead" in undo and "first take a backup" in back_up
     assert "first save its disks" in page_of(aws, undo) and not changes(aws)
 
@@ -57,8 +63,8 @@ def test_nodes_that_cannot_launch_do_not_cost_the_last_one(aws, stack):
     audit = invoke_offered(aws, first)["text"]
     assert "etcd has lost its quorum" in audit and "etcd-backup restore" not in audit
     run_commands(aws, audit, "aws autoscaling")
-    assert "The volumes are still there, so don't restore" in page_of(aws, audit)
-    assert "their instances or their zone are down Don't restore." in page_of(aws, first)
+    assert "Don't restore. The volumes have all the data" in linked_page(aws, audit, "no-quorum")
+    assert "lost its quorum, although the volumes exist Don't restore yet." in page_of(aws, first)
 
     aws.zones_without_capacity = set()
     aws.advance(minutes=5)
@@ -75,7 +81,7 @@ def test_an_emptied_etcd_is_restored_although_the_audit_says_ok(aws, stack, memb
     put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
     first, *_ = first_steps(aws)
     assert invoke_offered(aws, first)["text"].startswith("OK") and "It can say OK while etcd is down or empty" in first
-    assert "If your data is gone, go on even if the audit says OK." in page_of(aws, first)
+    assert '"OK", but you have seen that the data is gone or damaged Go on.' in page_of(aws, first)
 
     # Now a runbook has sent the person here, and more than some objects are gone.
     first, undo, back_up, *_ = first_steps(aws)
@@ -108,8 +114,8 @@ def test_after_a_failed_attempt_by_hand_the_newest_data_comes_back(aws, stack):
     first, *_ = first_steps(aws)
     audit = invoke_offered(aws, first)["text"]
     assert "etcd has lost its quorum" in audit
-    case = page_of(aws, audit).partition("don't restore, unless they were created by hand")[2].split(" - ")[1]
-    assert "the cluster never ran on them" in case and "Then do restore" in case and "Add `--at`" in case
+    case = linked_page(aws, audit, "no-quorum").partition("from snapshots by hand")[2].split(" - ")[0]
+    assert "the cluster has never run on them" in case and "Restore the cluster" in case and "Add `--at`" in case
     planned = plan(aws, cluster, at=before_the_loss)
     assert planned["backup"]["id"] == newest and "audit first" not in planned["text"]
     done = apply(aws, planned)
@@ -122,9 +128,9 @@ def test_a_damaged_etcd_of_events_is_restored(aws, stack):
     assert stack.run(hours=1) == []
     put_on(aws, cluster, {"events/a": None})
     first, *_ = first_steps(aws)
-    page = page_of(aws, first)
-    assert "no other row fits Find out whether a restore helps" in page and "`/var/log/etcd-events.log`" in page
-    assert "most members of either etcd cluster have lost or damaged data Restore" in page
+    page = linked_page(aws, first, "no-answer")
+    assert '"OK", only one lost member, or anything else step 4' in page and "`/var/log/etcd-events.log`" in page
+    assert "most members of `main` or of `events` have lost or damaged data Restore" in page
     done = apply(aws, plan(aws, cluster))
     assert done["healthy"] and aws.ec2.volumes[cluster.volumes["events/a"]].image
     assert_runs_on(aws, cluster, volumes_of(done))
@@ -139,7 +145,8 @@ def test_volumes_that_new_nodes_do_not_find_get_their_tags_back(aws, stack):
     aws.advance(minutes=30)
     audit = invoke_offered(aws, first_steps(aws)[0])["text"]
     assert "etcd has lost its quorum" in audit and not cluster.attached()
-    assert "the tag `etcd-backup/replaced-by`, and those without a `k8s.io/etcd/…` tag." in page_of(aws, audit)
+    page = linked_page(aws, audit, "no-quorum")
+    assert "Leave out a volume with the tag `etcd-backup/replaced-by`" in page and "no tag `k8s.io/etcd/…`" in page
 
     of_etcd = [id for id in aws.ec2.volumes if any(key.startswith("k8s.io/etcd/") for key in aws.ec2.tags[id])]
     others = [id for id in of_etcd if "etcd-backup/replaced-by" not in aws.ec2.tags[id]]
