@@ -131,8 +131,8 @@ def test_a_pending_snapshot_is_a_warning_until_it_is_completed(aws):
     aws.advance(hours=21)
     aws.snapshot_pending_seconds = 3 * 3600
     aws.advance(hours=2)
-    # The second one is the daily list.
-    assert stack.run(hours=4) == 2 * [f"WARNING: snapshots are still pending for {NAME}"]
+    # The daily list doesn't repeat an alert of the last hour.
+    assert stack.run(hours=4) == [f"WARNING: snapshots are still pending for {NAME}"]
     assert stack.text.startswith("OK")
 
 
