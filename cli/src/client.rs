@@ -178,8 +178,8 @@ impl<'a> Client<'a> {
         // Whoever adds --local because the function fails would otherwise believe that nothing is left to cancel.
         if self.options.local {
             self.ui.warning(
-                "--local only knows the restores of this computer. If a stack has begun one, that goes on as soon as \
-                 its function works.",
+                "--local only knows the restores of this computer. If a stack has begun a restore, that restore goes \
+                 on as soon as the stack's Lambda function works.",
             );
         }
         response

@@ -71,7 +71,7 @@ pub enum Command {
     Status(status::Arguments),
     /// End a restore that hasn't touched the cluster yet
     #[command(after_help = "This deletes the volumes and snapshots that the restore has created. Once the \
-        control-plane nodes are being replaced, it only ends a restore that has stopped with a problem.\n\n\
+        control-plane nodes are being replaced, cancel only ends a restore that has stopped with a problem.\n\n\
         Example:\n  etcd-backup cancel k8s.mycompany.tld")]
     Cancel(RestoreArgs),
     /// Rehearse a restore up to its new volumes, and delete them

@@ -127,7 +127,8 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
             let offer = match last.ok().and_then(Result::ok).map(|last| last.stage) {
                 Some(Stage::CreatingVolumes) => advice!("To cancel it before it changes the cluster:").command(cancel),
                 Some(Stage::Planned) | None => {
-                    advice!("When that shows that it creates volumes, you can cancel it:").command(cancel)
+                    advice!("When status shows that the restore is creating volumes, you can \
+                        cancel the restore:").command(cancel)
                 }
                 Some(_) => Advice::default(),
             };

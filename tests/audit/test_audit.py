@@ -168,7 +168,7 @@ def test_the_alarm_corrupt_has_no_command_and_its_runbook_ends_it(aws, tmp_path)
     alarm, lacking = [finding for finding in audit["findings"] if finding["kind"] == "etcd_warning"]
     assert "main/b of k8s.mycompany.tld has lost writes" in lacking["message"] and "CORRUPT" in alarm["message"]
     assert alarm["severity"] == "critical"
-    assert audit["text"].count("so replace none") == 2 and "delete-tags" not in audit["text"]
+    assert audit["text"].count("so don't replace any member") == 2 and "delete-tags" not in audit["text"]
 
     [back_up] = re.findall("`(etcd-backup backup.*?)`", section("docs/runbooks/alerts.md", "etcd_warning"))
     run_bash(aws, back_up)

@@ -72,7 +72,8 @@ def test_a_restored_volume_is_not_advised_if_etcd_has_filled_a_blank_one_since(a
     aws.ec2.tags.update(restored)
     text = aws.command("audit").stdout
     assert {*filled.values()} <= {*choices(text)} and "Don't keep" not in text
-    assert re.search(f"To keep {filled['main/a']} .*data of {aws.now:%F %H}", text) and "the others are stale" in text
+    assert re.search(f"To keep {filled['main/a']} .*data of {aws.now:%F %H}", text)
+    assert "the other volumes are stale" in text
 
 
 @pytest.mark.parametrize("etcd_clusters", [("main",), ("main", "events")], ids=str)

@@ -208,7 +208,7 @@ def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(
     cluster.back_up_by_kops(STORE)
     text = audit(aws)
     assert text.startswith("WARNING") and text.count(REMOVED) == 2
-    assert text.count("If etcdctl member list lacks it, also for events") == text.count("explain change-members") == 2
+    assert text.count("lacks the member in both main and events") == text.count("explain change-members") == 2
     run_commands(aws, text, "aws ec2 delete-tags")
     aws.advance(minutes=15)
     cluster.back_up_by_kops(STORE)  # Until now, the emulation has taken kops's backups from a removed volume.
@@ -220,7 +220,7 @@ def test_the_tags_stay_while_etcd_counts_the_member(aws, stack):
     shrink(cluster, "abc")
     two_hours_later(aws, cluster)
     text = audit(aws)
-    assert text.count("etcd still counted it for its quorum") == text.count("explain change-members") == 2
+    assert text.count("etcd still counted the member for its quorum") == text.count("explain change-members") == 2
     assert "delete-tags" not in text
 
     # The newest snapshots are those of d and e, which list both for ever.

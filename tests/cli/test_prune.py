@@ -90,7 +90,7 @@ def test_it_deletes_what_a_restore_has_left_and_nothing_else(aws, cluster, has_s
     before = resources(aws)
     assert prune(aws, "--older-than", "19d", "--yes")["delete"] == []
     planned = prune(aws, "--dry-run")
-    assert {item["id"] for item in planned["delete"]} == left and "The rollback ends" in planned["text"]
+    assert {item["id"] for item in planned["delete"]} == left and "no longer roll back" in planned["text"]
     assert {"id": locked, "reason": "locked"} in planned["keep"] and {"id": keys, "reason": "keys"} in planned["keep"]
     # Without a terminal, nobody can be asked.
     offered = prune(aws)["text"]

@@ -50,7 +50,7 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
     check = blocks(*CHECK)[0].strip()
     assert check in missing.splitlines() and check in replaced.splitlines()
     for text in (missing, replaced, section(*CHECK).replace("`", "")):
-        assert "a few times" in text and "each answer is NotFound, or younger than the data that you expect" in text
+        assert "a few times" in text and "each answer is NotFound, or shows a namespace that is younger" in text
 
     with ExitStack() as at_end:
         kubernetes = ApiServer(tmp_path, at_end)

@@ -80,7 +80,8 @@ def test_an_emptied_etcd_is_restored_although_the_audit_says_ok(aws, stack, memb
     aws.advance(minutes=1)
     put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
     first, *_ = first_steps(aws)
-    assert invoke_offered(aws, first)["text"].startswith("OK") and "It can say OK while etcd is down or empty" in first
+    assert invoke_offered(aws, first)["text"].startswith("OK")
+    assert "The audit can say OK while etcd is down or empty" in first
     assert '"OK", but you have seen that the data is gone or damaged Go on.' in page_of(aws, first)
 
     # Now a runbook has sent the person here, and more than some objects are gone.

@@ -158,7 +158,7 @@ def test_a_backup_from_before_an_upgrade_gets_the_steps_in_the_right_order(aws, 
     for backup in backups:
         [warning] = ask(aws, cluster, "plan", backup=backup)["warnings"]
         assert all(version in warning for version in (["1.33", "1.34"] if etcd == "3.5.21" else ["3.5", "3.6"]))
-        assert "first give kops the old version, without a rolling update, and then restore" in warning
+        assert "set the old version in kops before you restore, without a rolling update" in warning
         assert warning.endswith("explain failed-upgrade")
 
 
@@ -168,7 +168,7 @@ def test_a_restore_during_an_upgrade_does_not_look_like_a_mistake(aws):
     cluster.lose_volumes()
     done = aws.restore({"cluster": cluster.name})
     [warning] = done["warnings"]
-    assert done["stage"] == "done" and "nodes start the newer version. Only if you want to go back" in warning
+    assert done["stage"] == "done" and "nodes start the newer version. To undo the upgrade instead" in warning
     assert "Before you restore" not in warning and "must be replaced" not in warning
 
 

@@ -17,17 +17,18 @@ STILL_EXIST = "The volumes of main still exist, so a restore may not help."
 MAY_LACK = "may lack a working volume. That alone needs no restore while kubectl works."
 AUDIT_FIRST = f"""Unless the audit or a runbook has sent you here, audit first:
 etcd-backup audit {NAME} --region eu-west-2
-It can say OK while etcd is down or empty, so also read the runbook.
+The audit can say OK while etcd is down or empty, so also read the runbook.
 More: etcd-backup explain lost-cluster"""
 UNDO = """If only some namespaces or objects were added, changed or deleted, undo that instead.
 More: etcd-backup explain undo-a-deletion"""
 BACK_UP = (
-    "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you have just "
-    f"done so:\netcd-backup backup {NAME} --region eu-west-2"
+    "The old volumes may have newer data. If you have just taken a backup, skip this step. Otherwise, to keep that "
+    f"data, first take a backup, and then plan again:\netcd-backup backup {NAME} --region eu-west-2"
 )
 GITOPS = (
     "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just before the "
-    "wrong commit reached the deployed branch or, if you only sync by hand, before you synced it."
+    "wrong commit reached the deployed branch. If you only sync by hand, restore to just before you synced that "
+    "commit."
 )
 
 

@@ -299,7 +299,7 @@ impl Plan {
                 .to_owned(),
         };
         if self.delete.iter().any(|item| matches!(item.reason, PruneReason::Replaced | PruneReason::Rollback)) {
-            text += "\nThe rollback ends for the restores that have replaced these volumes.";
+            text += "\nYou can then no longer roll back the restores that have replaced these volumes.";
         }
         text
     }

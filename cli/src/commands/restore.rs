@@ -25,7 +25,7 @@ pub struct Arguments {
     /// Use the state at this time: 2026-11-22T14:02:11Z, '2026-11-22 14:02', 14:02:11 or '90m ago', in UTC
     #[arg(long, value_name = "TIME", value_parser = time::parse_past, conflicts_with = "backup")]
     at: Option<Timestamp>,
-    /// Use this backup. With the id of a restore, go back to the data that it has replaced
+    /// Use this backup. To roll back a restore, give that restore's id
     #[arg(long, value_name = "ID")]
     backup: Option<BackupId>,
     /// Use this file: from download or etcdctl, or kops's etcd.backup.gz. The work is done here, as with --local

@@ -472,7 +472,7 @@ fn without_consent_the_plan_says_how_to_continue() {
     To change:
       create dlm-policy "etcd data lifecycle policy"
 
-    Warning: Another DLM policy may be for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the right description, and see what would change:
+    Warning: Another DLM policy may be for these volumes. Its state is ENABLED. Keep policy-0b as it is, or let converge manage it. If other volumes need the policy, keep it as it is. To let converge manage the policy, give it the right description, and see what would change:
     aws dlm update-lifecycle-policy --region eu-west-2 --policy-id policy-0b --description 'etcd data lifecycle policy'
     etcd-backup converge --region eu-west-2
 

@@ -158,7 +158,8 @@ fn loss_of(cluster: &ClusterName, missing: MissingKeysets) -> Change {
             short_list(missing.all().map(|it| sanitize(it)), 10)
         ),
         summary: format!(
-            "{}\n\nAccepting means that the audit and restores no longer miss the old keys of {cluster}. If the cluster \
+            "{}\n\nAccepting means that the audit and restores no longer expect the old \
+             keys of {cluster}. If the cluster \
              still needs an old key, new control-plane nodes won't work.",
             missing.what()
         ),
@@ -204,8 +205,8 @@ fn deletion_of(
         fingerprint: format!("deleted after {}", last.map(|backup| backup.at).or(checked_at).unwrap_or_default()),
         title: format!("the deletion of {cluster}"),
         summary: format!(
-            "{cluster} was deleted. {backup}\n\nAccepting means that the audit no longer misses the cluster, and that \
-             a new one with its name starts afresh."
+            "{cluster} was deleted. {backup}\n\nAccepting means that the audit no longer reports the cluster as \
+             missing, and that a new cluster with its name starts afresh."
         ),
     })
 }
@@ -272,7 +273,7 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
         (Some(doubtful), _) => describe(context, catalog, doubtful, before.as_ref()).await,
         (None, Some(Backup { id, at, .. })) => format!(
             "etcd of {cluster} was set back by a command of etcd-manager-ctl. Its last backup from before was {id}, from \
-             {}.\n\n  Now  {}  {}\n\nAccepting means that the audit no longer misses the changes that were undone. No \
+             {}.\n\n  Now  {}  {}\n\nAccepting means that the audit no longer reports the changes that were undone. No \
              backup is deleted.",
             utc(*at),
             utc(newest.at),

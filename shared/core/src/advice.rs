@@ -190,8 +190,8 @@ impl Shell {
     /// Why a volume that a restore has left stops a command, after "because". Only that restore's record knows more.
     pub fn volume_waits(&self, cluster: &ClusterName, volume: &VolumeId) -> Advice {
         advice!(
-            "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran. If it had \
-             --local or --file, add --local and your state store:"
+            "a restore has created {volume}, and hasn't used or deleted it. Run this where that restore ran. If the \
+             restore had --local or --file, add --local and your state store:"
         )
         .command(self.etcd_backup("status", cluster))
         .then("If its record is gone, and the cluster runs on other volumes, delete that volume in the EC2 console.")

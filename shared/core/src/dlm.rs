@@ -98,8 +98,8 @@ impl SnapshotSchedule {
 pub fn keep_or_adopt(shell: &Shell, id: &str) -> Advice {
     let update = shell.aws("dlm update-lifecycle-policy").option("--policy-id", id);
     advice!(
-        "Keep {id} as it is, or let converge manage it, unless it is needed for other volumes. For that, give it the \
-         right description, and see what would change:"
+        "Keep {id} as it is, or let converge manage it. If other volumes need the policy, keep it as it is. To let \
+         converge manage the policy, give it the right description, and see what would change:"
     )
     .command(update.option("--description", DLM_POLICY_DESCRIPTION))
     .command(shell.converge())

@@ -20,7 +20,7 @@ pub enum RecordsError {
     File { path: PathBuf, source: io::Error },
     #[error(
         "The record of a restore of {cluster} is unreadable, and that restore may be unfinished. Delete the record. A \
-         new plan then takes over its volumes:\n{delete}"
+         new plan then takes over that restore's volumes:\n{delete}"
     )]
     UnreadableRestore { cluster: ClusterName, delete: ShellCommand, source: serde_json::Error },
     #[error(

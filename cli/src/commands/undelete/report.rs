@@ -254,7 +254,8 @@ impl Report<'_> {
             let objects = Vec::from_iter(names(offers.map(|one| format!("{}/{}", resource(&one.key), one.key.name))));
             let commands =
                 (!objects.is_empty()).then(|| verbs.map(|verb| self.with_labels(objects.clone()).words(verb)));
-            let what = "To compare what exists again with the deleted objects, and to replace it with them:";
+            let what = "Some objects exist again. To compare them with their deleted versions, and to put \
+                those versions back:";
             return under(what, commands.into_iter().flatten());
         }
         let offers = self.offers().filter(|one| is_replaceable(one));

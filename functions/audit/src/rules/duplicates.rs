@@ -211,8 +211,8 @@ fn next_step(context: &Context, cluster: &AuditedCluster, key: &MemberKey, choic
     let is_in_use = |choice: &&Choice| choice.flaw == Some(Flaw::Blank) && choice.volume.attachment.is_some();
     if offered.len() > 1 || excluded.iter().any(is_in_use) {
         step = advice!(
-            "Keep the one with the right data. If etcd has filled a blank one, the others are stale. To see the data on \
-             those of main, take a backup, and audit again:"
+            "Keep the volume with the right data. If etcd has filled a blank volume, the other volumes are stale. To \
+             see the data on the volumes of main, take a backup, and audit again:"
         )
         .command(context.shell.etcd_backup("backup", &cluster.name));
     }

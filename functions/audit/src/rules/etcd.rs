@@ -31,7 +31,8 @@ const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
 /// etcd's quota unless kops's spec has another one (<https://etcd.io/docs/v3.5/dev-guide/limit/>).
 const QUOTA_BYTES: u64 = 2 << 30;
 const REPLACE_NONE: &str =
-    "The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.";
+    "The alarm CORRUPT may blame the wrong member, so don't replace any member. Compare the members' hashes, as \
+     the runbook says.";
 
 pub fn findings(context: &Context) -> Vec<Finding> {
     Vec::from_iter(chain!(
@@ -168,7 +169,8 @@ fn members_only_listed(context: &Context, cluster: &AuditedCluster) -> Option<Fi
         cluster.health.listed_members().len()
     );
     let next_step = advice!(
-        "If etcdctl member list shows them, remove them with etcdctl before the next rolling update, also from events. \
+        "If etcdctl member list shows the removed members, remove them with etcdctl from main and \
+         events before the next rolling update. \
          Otherwise the database only has old entries, which do no harm."
     );
     let finding = Finding::warning(Cause::ListedMembers(members), message, next_step.topic("change-members"));
@@ -216,15 +218,18 @@ fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKe
     }
     if latest.metadata.listed_members(cluster.volumes()).iter().any(|name| *name == removed.member) {
         return advice!(
-            "The snapshot of {} from {} lists it. So at that time, etcd still counted it for its quorum; remove it \
-             with etcdctl.",
+            "The snapshot of {} from {} lists the member. So at that time, etcd still counted the member for its \
+             quorum. Remove the member with etcdctl.",
             latest.key,
             utc(latest.at)
         );
     }
     let own = cluster.etcd.volumes.iter().filter(|(key, _)| key.member == removed.member);
     let left_over = own.filter(|(key, _)| cluster.health.is_removed(key)).flat_map(|(_, volumes)| volumes);
-    advice!("If etcdctl member list lacks it, also for events, remove the tags of its volumes. This deletes no data:")
+    advice!(
+        "If etcdctl member list lacks the member in both main and events, remove the tags of its volumes. This \
+         deletes no data:"
+    )
         .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
 }
 
@@ -262,11 +267,11 @@ fn wrong_data(
     let sound = newest.iter().filter(|read| read.is_sound(all) && !cluster.health.is_removed(read.key));
     // Without this member, the sound ones must still be a quorum.
     if !is_quorum(sound.count(), cluster.health.members(&key.etcd_cluster).len()) {
-        let next_step = advice!("Too few sound members are left to repair it. See what a restore would do:")
+        let next_step = advice!("Too few healthy members are left to repair this member. See what a restore would do:")
             .command(context.shell.plan(name));
         return Some(Finding::warning(Cause::WrongData, message, next_step));
     }
-    let next_step = advice!("Take its volume out of the cluster, and audit again. This deletes no data:")
+    let next_step = advice!("Take the member's volume out of the cluster, and audit again. This deletes no data:")
         .command(remove_from_cluster(context, cluster.etcd.volumes[key][0]));
     Some(Finding::warning(Cause::WrongData, message, next_step))
 }
@@ -279,8 +284,8 @@ fn damaged_by_kops(cluster: &AuditedCluster) -> Option<Finding> {
     }
     let (backup, reason) = cluster.damaged_by_kops()?;
     let message = format!(
-        "kops's backups of {} are damaged, so only snapshots can be restored. The check has found no good one of the \
-         last day. That of {}: {}",
+        "kops's backups of {} are damaged, so only snapshots can be restored. The check has found no good backup by \
+         kops of the last day. The backup from {}: {}",
         cluster.name,
         utc(backup.at),
         reason

@@ -60,7 +60,7 @@ fn days_expire_early(context: &Context, cluster: &AuditedCluster) -> Option<Find
     );
     let next_step = advice!(
         "Look for a lifecycle rule of the bucket that deletes them. If you have raised the retention, replace the \
-         control-plane nodes, because they keep the old one."
+         control-plane nodes, because they keep the old retention."
     );
     Some(Finding::warning(Cause::KopsDaysExpireEarly, message, next_step.and(way_back(context, cluster))))
 }

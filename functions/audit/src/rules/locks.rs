@@ -30,7 +30,7 @@ fn lock_failed(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
         || lock.failing_since.is_some_and(|since| context.now > since + LOCK_AWAITED);
     let why = lock.why_undone().filter(|_| is_lasting)?;
     let message = format!("The check of {} could not lock a snapshot of {}:\n{why}", utc(run.began_at), cluster.name);
-    Some(Finding::warning(Cause::NotLocked, message, "When that is solved, one is locked within an hour."))
+    Some(Finding::warning(Cause::NotLocked, message, "When that is solved, a snapshot is locked within an hour."))
 }
 
 /// A further line about the newest snapshot that has a long lock.

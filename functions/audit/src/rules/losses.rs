@@ -156,7 +156,7 @@ fn of_etcd_cluster(
         return vec![finding(Cause::EtcdClusterLost { is_data_loss }, message).of_etcd_cluster(etcd_cluster)];
     }
     if all_have(VolumeFault::Blank) && needs_restore && etcd_cluster.is_main() {
-        let message = format!("Blank volumes have replaced all those of {MAIN} of {name}. {}", backups(cluster));
+        let message = format!("Blank volumes have replaced all volumes of {MAIN} of {name}. {}", backups(cluster));
         let next_step = next_step.clone().then(context.shell.offer_accept(name));
         return vec![Finding { next_step, ..finding(Cause::AllVolumesBlank, message) }.of_etcd_cluster(etcd_cluster)];
     }
@@ -249,7 +249,7 @@ fn next_step(context: &Context, cluster: &AuditedCluster) -> Advice {
     if !is_quorum(with_data, members.len() + cluster.only_listed_members().len()) {
         return advice!(
             "etcd may have lost its quorum, because it also counts members that kops has removed. That is uncertain, \
-             so don't restore while kubectl works. Otherwise restore the cluster."
+             so don't restore while kubectl works. If kubectl gets no answer, restore the cluster."
         )
         .and(plan);
     }

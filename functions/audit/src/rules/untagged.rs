@@ -71,7 +71,7 @@ pub fn before(restore: Advice, context: &Context, cluster: &AuditedCluster) -> A
         found = found.and(format!("{key} had several volumes, so one of them may have old data."));
     }
     if !are_enough(context, cluster) {
-        return found.and("Their tags aren't enough to start etcd safely.").then(restore);
+        return found.and("Adding their tags again isn't enough to start etcd safely.").then(restore);
     }
     let tag = "Unless that was on purpose, add the tags again, so that etcd starts with its newest data:";
     found.and(tag).commands(commands).then("Otherwise:").and(restore)

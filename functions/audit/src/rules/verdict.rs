@@ -191,7 +191,8 @@ fn lost_data(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let next_step = advice!("See whether your data is there. With several control-plane nodes, ask a few times:")
         .command(ShellCommand::new("kubectl get namespace kube-system"))
         .then(
-            "Your data is gone if each answer is NotFound, or younger than the data that you expect. In that case, \
+            "Your data is gone if each answer is NotFound, or shows a namespace that is younger than the \
+             data that you expect. In that case, \
              this shows how to restore it:",
         )
         .command(context.shell.plan(&cluster.name))

@@ -102,7 +102,8 @@ fn volume_unexplained(context: &Context, cluster: &AuditedCluster) -> Option<Fin
     let snapshots =
         context.shell.aws("ec2 describe-snapshots").option("--filters", format!("Name=volume-id,Values={id}"));
     let next_step = advice!(
-        "If etcd runs on it, add its tags again before anybody replaces a node or runs kops. Its snapshots have them:"
+        "If etcd runs on that volume, add its tags again before anybody replaces a node or runs kops. The volume's \
+         snapshots have the tags:"
     )
     .command(snapshots.option("--query", "Snapshots[0].Tags"));
     Some(Finding::critical(Cause::UnknownVolume, message, next_step))

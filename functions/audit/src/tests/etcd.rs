@@ -86,7 +86,7 @@ fn a_faulty_member_is_only_emptied_if_the_others_can_fill_it() {
 
 #[test]
 fn no_member_is_replaced_while_one_has_the_alarm_corrupt() {
-    let step = "The alarm CORRUPT may blame the wrong member, so replace none.";
+    let step = "The alarm CORRUPT may blame the wrong member, so don't replace any member.";
     for (members, with_alarm) in [("a", "a"), ("a,b,c", "b"), ("a,b,c", "b,c"), ("a,b,c,d,e", "b,e")] {
         for fault in [Fault::Corrupt, Fault::MaybeCorrupt] {
             let text = text(members, |account| {
@@ -102,12 +102,12 @@ fn no_member_is_replaced_while_one_has_the_alarm_corrupt() {
     }), @"
     CRITICAL  k8s  etcd_warning
     etcd of k8s refuses all writes: its backup from 2026-11-22 06:30 UTC has the alarm CORRUPT.
-    The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.
+    The alarm CORRUPT may blame the wrong member, so don't replace any member. Compare the members' hashes, as the runbook says.
     More: etcd-backup explain etcd_warning
 
     WARNING  k8s  etcd_warning
     main/a of k8s has lost writes, or is cut off: its snapshot from 2026-11-22 06:30 UTC has the revision 102, but that of main/b from 2026-11-22 06:30 UTC has 900000.
-    The alarm CORRUPT may blame the wrong member, so replace none. Compare the members' hashes, as the runbook says.
+    The alarm CORRUPT may blame the wrong member, so don't replace any member. Compare the members' hashes, as the runbook says.
     More: etcd-backup explain etcd_warning
     ");
     // An alarm that only an older snapshot has is over.

@@ -38,8 +38,8 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
     if plan.has_old_data && plan.event.wants_newest() {
         steps.push(
             advice!(
-                "The old volumes may have newer data. To keep it, first take a backup, and then plan again, unless you \
-                 have just done so:"
+                "The old volumes may have newer data. If you have just taken a backup, skip this step. Otherwise, \
+                 to keep that data, first take a backup, and then plan again:"
             )
             .command(shell.etcd_backup("backup", plan.cluster())),
         );
@@ -55,7 +55,8 @@ pub fn of_plan(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advice> 
         // Their next sync would repeat a deletion. The restore also undoes the `Retain` that has saved a pod's disk.
         steps.push(
             "If Argo CD or Flux has made the mistake, pause it, and revert the wrong commit in Git. Restore to just \
-             before the wrong commit reached the deployed branch or, if you only sync by hand, before you synced it. \
+             before the wrong commit reached the deployed branch. If you only sync by hand, restore to \
+             just before you synced that commit. \
              The restore may end the pause, and resume a sync that had begun."
                 .into(),
         );
@@ -74,7 +75,7 @@ fn other_remedies(plan: &Plan, state: &ClusterState, shell: &Shell) -> Vec<Advic
     let audit_first = |why: &str| {
         advice!("{why} Unless the audit or a runbook has sent you here, audit first:")
             .command(shell.audit(Some(plan.cluster())))
-            .then("It can say OK while etcd is down or empty, so also read the runbook.")
+            .then("The audit can say OK while etcd is down or empty, so also read the runbook.")
             .topic("lost-cluster")
     };
     let still_exist = "The volumes of main still exist, so a restore may not help.";
@@ -233,8 +234,8 @@ fn after_restore(restore: &Restore, shell: &Shell) -> Vec<Advice> {
 fn kept_tags(plan: &Plan) -> Option<Advice> {
     (!plan.kept_tags.is_empty()).then(|| {
         advice!(
-            "Without kops's spec, the new volumes also get these tags: {}. If one is a mark for deletion, remove it from \
-             them right after the restore.",
+            "Without kops's spec, the new volumes also get these tags: {}. If a tag is a mark for deletion, remove it \
+             from the new volumes right after the restore.",
             list(plan.kept_tags.iter().map(|key| sanitize(key)))
         )
     })
@@ -301,7 +302,7 @@ fn repairs(drift: &Drift, shell: &Shell) -> Vec<Advice> {
     if !created.is_empty() {
         steps.push(advice!(
             "These volumes of pods were created since the backup, so the cluster doesn't know them, and their claims \
-             would get blank ones. To keep the data, first create a PersistentVolume for each:\n{}",
+             would get blank volumes. To keep the data, first create a PersistentVolume for each:\n{}",
             created.lines(|(id, claim)| match claim {
                 Some(claim) => format!("  {id} of the claim {claim}"),
                 None => format!("  {id}"),

@@ -156,7 +156,7 @@ fn plan_rows(plan: &Plan, now: Timestamp) -> Vec<Row> {
     rows.extend(contents_row(plan));
     if let Some(metadata) = stale {
         let age = with_age(metadata.data_at, now);
-        let text = format!("{age}. It is older than the backup, and all later changes are lost");
+        let text = format!("{age}. The data is older than the backup's time, and all later changes are lost");
         rows.push(("Data", text));
     }
     let main_first = plan.etcd_clusters().into_iter().sorted_by_key(|name| !name.is_main());
@@ -249,8 +249,8 @@ fn control_plane_nodes(running: usize) -> String {
 fn drift_rows(drift: &Drift) -> Vec<Row> {
     let nodes = match (drift.known_nodes, drift.unknown_nodes.total) {
         _ if drift.are_nodes_unread => {
-            "They keep running, unless they are newer than the backup. Its nodes are encrypted or \
-             damaged, so these can't be counted"
+            "Nodes keep running, unless they are newer than the backup. The backup's records of nodes are \
+             encrypted or damaged, so the newer nodes can't be counted"
                 .to_owned()
         }
         (_, 0) => "All other nodes keep running, and so do the pods in the backup".to_owned(),
@@ -272,7 +272,8 @@ fn drift_rows(drift: &Drift) -> Vec<Row> {
         }
     }
     if drift.are_volumes_unread {
-        let unread = "The backup's volumes are encrypted or damaged, so it is unknown which have changed since";
+        let unread = "The backup's records of volumes are encrypted or damaged, so it is unknown which volumes have \
+                      changed since";
         rows.push(("Pods", unread.to_owned()));
     }
     rows

@@ -113,12 +113,12 @@ impl BackupError {
             }
             Self::SnapshotPending(id) => advice!("EC2 is still writing the snapshot {id}. Try again in a few minutes."),
             Self::SnapshotArchived(id) => {
-                advice!("backup: {id} has failed or is archived. If it is archived, restore it first:")
+                advice!("backup: {id} has failed or is archived. If it is archived, unarchive it first:")
                     .command(unarchive(id, shell))
             }
             Self::SnapshotUntagged(id) => advice!(
-                "backup: {id} may only be read if a tag names its cluster, and another shows that it is of etcd. \
-                     Add both, and try again:"
+                "backup: {id} may only be read if a tag names its cluster, and another tag marks it as an etcd \
+                 snapshot. Add both tags, and try again:"
             )
             .command(create_tags(shell, [id], &tags_to_read(cluster))),
             Self::SnapshotOfOtherCluster(id) => {
@@ -286,8 +286,8 @@ impl<const MAX: usize> SetAside<MAX> {
         let plan = |id: &SnapshotId| request.with_backup(&BackupId::Snapshot(id.clone()));
         let copies = self.copies.items.first().map(|(_, id)| {
             advice!(
-                "These snapshots are copies. One is only used if you name it, because its data is older than its \
-                 time:\n{}\nTo use the first one:",
+                "These snapshots are copies. A copy is only used if you name it, because its data is older than the \
+                 time shown:\n{}\nTo use the first one:",
                 self.copies.lines(line)
             )
             .command(plan(id))

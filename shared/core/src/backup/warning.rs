@@ -139,7 +139,7 @@ impl NoReplay {
         match self {
             Self::OnlyOnVolumes => advice!(
                 "No snapshot has etcd's log of that time yet. A large cluster only keeps its log for an hour, so take \
-                 one now, and try again:"
+                 a snapshot now, and try again:"
             )
             .command(shell.etcd_backup("backup", cluster)),
             Self::NoSnapshot => "There is no later snapshot, and only snapshots have etcd's log.".into(),

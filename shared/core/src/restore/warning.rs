@@ -118,8 +118,8 @@ impl Warning {
             Self::StateStore(warning) => warning.text(shell),
             Self::OlderThanSpec(differences) => advice!(
                 "The cluster was upgraded since the backup: {differences}. The new control-plane nodes start the \
-                 newer version. Only if you want to go back: first give kops the old version, without a rolling \
-                 update, and then restore. A later downgrade sets etcd's revision back."
+                 newer version. To undo the upgrade instead, set the old version in kops before you restore, without a \
+                 rolling update. A later downgrade sets etcd's revision back."
             )
             .topic("failed-upgrade"),
             Self::NewerThanSpec(differences) => advice!(
@@ -140,7 +140,7 @@ impl Warning {
             ),
             Self::NoEncryptionConfig(names) => advice!(
                 "The backup has objects that are encrypted with the key {}, but kops's spec has no encryptionConfig. \
-                 Before you restore, give kops the old one, or the API server never gets ready.",
+                 Before you restore, give kops the old encryptionConfig, or the API server never gets ready.",
                 list(names)
             )
             .topic("deleted-cluster"),
@@ -152,17 +152,17 @@ impl Warning {
             .topic("kms"),
             Self::NewKeys => advice!(
                 "The cluster's volumes and all its private keys are newer than the backup. Unless you have imported \
-                 the old keys, it has a new CA. Then renew all credentials after the restore."
+                 the old keys, the cluster has a new CA. With a new CA, renew all credentials after the restore."
             )
             .topic("deleted-cluster"),
             Self::OlderCopies => advice!(
-                "There are copies of snapshots from before this cluster's own, and a plan only takes a copy if you \
-                 name it. If the cluster was created again, its old data is in those. To see them:"
+                "There are copies of snapshots from before this cluster's own, and a plan only takes a copy that you \
+                 name with --backup. If the cluster was created again, its old data is in those copies. To see them:"
             )
             .command(shell.etcd_backup("list", cluster)),
             Self::Copies => "The volumes are copied as they are, and their data isn't checked. A member whose copy is \
-                 older than the others may never become healthy. Afterwards, every node must be replaced, because it \
-                 ignores changes."
+                 older than the others may never become healthy. Afterwards, every node must be replaced, because the \
+                 old nodes would ignore changes in the cluster."
                 .into(),
             Self::CopiesNotGood(unusable) => {
                 advice!("These snapshots aren't good. To copy older ones, name an earlier time:\n{unusable}")
@@ -254,7 +254,8 @@ impl Warning {
             Self::KeysetsMissing(missing) => missing.text().topic("state_store_unsafe"),
             Self::TagsDemanded(keys) => advice!(
                 "EC2 refuses new volumes or snapshots without further tags of the old volumes, so they get all of \
-                 these: {}. If one is a mark for deletion, remove it from both right after the restore.",
+                 these: {}. If a tag is a mark for deletion, remove it from the new volumes and snapshots right \
+                 after the restore.",
                 tag_keys(keys)
             ),
             Self::AcceptedUnreadable => advice!(
@@ -263,8 +264,8 @@ impl Warning {
             )
             .command(shell.etcd_backup("list", cluster)),
             Self::NoRollback(volume, error) => advice!(
-                "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take one, \
-                 and restore that:"
+                "There is no snapshot of the old volume {volume}, because {error}\nTo go back to its data, take a \
+                 snapshot, and restore that snapshot:"
             )
             .command(take_snapshot(volume)),
             Self::NotAttached(key, zone) => advice!(
@@ -285,7 +286,7 @@ impl Warning {
             .topic("lost-cluster"),
             Self::OtherData => advice!(
                 "etcd doesn't have the restored data: kops's new backup of main doesn't have the new revision. Check \
-                 whether a file in the state store has made etcd-manager empty or overwrite it:"
+                 whether a file in the state store has made etcd-manager empty or overwrite etcd:"
             )
             .command(shell.audit(Some(cluster)))
             .topic("state_store_unsafe"),

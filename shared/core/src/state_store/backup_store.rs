@@ -250,9 +250,9 @@ impl BackupStoreProblem {
                 let write = if self.newest_backup.is_some() {
                     "Write the file at once:"
                 } else {
-                    "Write the file at once, unless this is a new cluster that has never run. With the file, its etcd \
-                     would never start, so read /var/log/etcd.log on a control-plane node instead. If the cluster has \
-                     run before:"
+                    "Write the file at once, unless this is a new cluster that has never run. With the file, a new \
+                     cluster's etcd would never start. For a new cluster, read /var/log/etcd.log on a control-plane \
+                     node instead. If the cluster has run before:"
                 };
                 Advice::from(write)
                     .commands(self.script(vec![write_created(shell)]))
@@ -262,8 +262,8 @@ impl BackupStoreProblem {
                     )
                     .command(ShellCommand::new("kubectl get namespace kube-system"))
                     .then(
-                        "Your data is gone if each answer is NotFound, or younger than the data that you expect. In \
-                         that case, restore a backup from before the loss.",
+                        "Your data is gone if each answer is NotFound, or shows a namespace that is younger than the \
+                         data that you expect. In that case, restore a backup from before the loss.",
                     )
             }
             Flaw::SpecMissing => {
@@ -279,7 +279,8 @@ impl BackupStoreProblem {
                 ShellCommand::new("kops get cluster").arg(&self.cluster).words("--full -o yaml | grep backupStore"),
             )
             .then(format!(
-                "If that isn't {location}, correct the stack's parameter StateStore. Otherwise write them again."
+                "If that isn't {location}, correct the stack's parameter StateStore. If the location is right, write \
+                 the files again."
             ))
             .and(repair),
             Flaw::Expires(_) => advice!("Remove the rule, or limit it to another prefix. This shows the rules:")
@@ -460,7 +461,7 @@ mod tests {
         echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created
         Then check whether your data is still there. With several control-plane nodes, ask a few times:
         kubectl get namespace kube-system
-        Your data is gone if each answer is NotFound, or younger than the data that you expect. In that case, restore a backup from before the loss.
+        Your data is gone if each answer is NotFound, or shows a namespace that is younger than the data that you expect. In that case, restore a backup from before the loss.
         "#);
     }
 
@@ -470,7 +471,7 @@ mod tests {
         The state store has no files of main of k8s.mycompany.tld: s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main is empty. Either they have expired, or kops keeps them elsewhere.
         (warning) kops before 1.12 has no such files: then don't write them. If all your clusters are that old, set the stack's parameter StateStore to none. The steps below are only for a cluster with a newer kops. Find out where kops keeps them:
         kops get cluster k8s.mycompany.tld --full -o yaml | grep backupStore
-        If that isn't s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main, correct the stack's parameter StateStore. Otherwise write them again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
+        If that isn't s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main, correct the stack's parameter StateStore. If the location is right, write the files again. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
           sleep 60 &&

@@ -81,7 +81,7 @@ impl Deletion {
         match &self.files {
             Files::OtherRegion(region) => in_other_region(cluster, region, shell, |there| there.audit(Some(cluster))),
             Files::Lost(lost) if lost.may_have_versions => lost.next_step().into(),
-            _ if !self.has_backup => advice!("First find a backup, because a plan would find none:")
+            _ if !self.has_backup => advice!("First find a backup, because a plan won't find a backup by itself:")
                 .command(shell.etcd_backup("list", cluster)),
             Files::Lost(lost) => lost.next_step().into(),
             Files::Present => "Before a restore, kops must create its autoscaling groups again.".into(),

@@ -45,7 +45,7 @@ impl StateStoreError {
             ),
             Self::FilesArchived(files) => advice!(
                 "New control-plane nodes can't read private keys or control files of {cluster}, because they are in \
-                 the storage class GLACIER or DEEP_ARCHIVE. Ask S3 for them, which takes hours:"
+                 the storage class GLACIER or DEEP_ARCHIVE. Restore the files from the archive, which takes hours:"
             )
             .then(files.lines(|(folder, file)| {
                 shell
