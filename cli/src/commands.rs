@@ -69,7 +69,7 @@ pub enum Command {
     /// Show how far the latest restore is
     #[command(after_help = "Example:\n  etcd-backup status k8s.mycompany.tld --watch")]
     Status(status::Arguments),
-    /// End a restore that hasn't touched the cluster yet
+    /// End a restore that hasn't touched the cluster, or has a problem
     #[command(after_help = "This deletes the volumes and snapshots that the restore has created. Once the \
         control-plane nodes are being replaced, cancel only ends a restore that has stopped with a problem.\n\n\
         Example:\n  etcd-backup cancel k8s.mycompany.tld")]

@@ -23,7 +23,7 @@ pub struct Arguments {
     source: Source,
     #[command(flatten)]
     which: ResourceArgs,
-    /// The earlier backup: its id, or a time as for --at
+    /// The earlier backup: its id, or a time such as '90m ago'
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     from: Option<Moment>,
     /// The later backup: its id or a time. The default is the newest
