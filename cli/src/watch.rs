@@ -126,10 +126,11 @@ pub async fn say_where_things_stand(client: &Client<'_>) {
             let last = timeout(LAST_ANSWER_WITHIN, client.send::<Status>(&watched)).await;
             let offer = match last.ok().and_then(Result::ok).map(|last| last.stage) {
                 Some(Stage::CreatingVolumes) => advice!("To cancel it before it changes the cluster:").command(cancel),
-                Some(Stage::Planned) | None => {
-                    advice!("When status shows that the restore is creating volumes, you can \
-                        cancel the restore:").command(cancel)
-                }
+                Some(Stage::Planned) | None => advice!(
+                    "When status shows that the restore is creating volumes, you can \
+                        cancel the restore:"
+                )
+                .command(cancel),
                 Some(_) => Advice::default(),
             };
             advice!("The restore continues in AWS. To see how far it is:").command(status).then(offer)

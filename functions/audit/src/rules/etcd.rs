@@ -30,8 +30,7 @@ const REPLICATED_WITHIN: SignedDuration = SignedDuration::from_secs(5);
 const REVISIONS_PER_SECOND_MAX: u64 = 5_000;
 /// etcd's quota unless kops's spec has another one (<https://etcd.io/docs/v3.5/dev-guide/limit/>).
 const QUOTA_BYTES: u64 = 2 << 30;
-const REPLACE_NONE: &str =
-    "The alarm CORRUPT may blame the wrong member, so don't replace any member. Compare the members' hashes, as \
+const REPLACE_NONE: &str = "The alarm CORRUPT may blame the wrong member, so don't replace any member. Compare the members' hashes, as \
      the runbook says.";
 
 pub fn findings(context: &Context) -> Vec<Finding> {
@@ -230,7 +229,7 @@ fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKe
         "If etcdctl member list lacks the member in both main and events, remove the tags of its volumes. This \
          deletes no data:"
     )
-        .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
+    .commands(left_over.map(|volume| remove_from_cluster(context, volume)))
 }
 
 /// Finds out whether a member's copy of the data is faulty, or lacks changes.

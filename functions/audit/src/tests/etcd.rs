@@ -130,7 +130,7 @@ fn a_member_that_is_behind_does_not_count_for_the_repair_of_another() {
             metadata(account, "c").data_at += SignedDuration::from_secs(data);
             metadata(account, "c").revision -= data.unsigned_abs() * 10;
         });
-        assert!(text.contains("Too few sound members") && !text.contains("delete-tags"), "{taken} {data}: {text}");
+        assert!(text.contains("Too few healthy members") && !text.contains("delete-tags"), "{taken} {data}: {text}");
     }
     // c is sound: its snapshot is only older, or the whole cluster is parked, or its time isn't from Leases.
     let changes: [Damage; 3] = [
