@@ -59,6 +59,12 @@ pub async fn run(context: Context<'_>) -> Result<(), Error> {
         return Ok(());
     }
     let mut in_ec2 = find_clusters(context).await?;
+    for (name, cluster) in &in_ec2 {
+        others::announce(context, name, &cluster.volumes)
+            .map(log_failure)
+            .instrument(log::about(Some(name), None))
+            .await;
+    }
     let mut clusters = BTreeMap::new();
     for name in chain!(records.keys(), in_ec2.keys()).unique().cloned().collect_vec() {
         let (records, in_ec2) = (records.remove(&name).unwrap_or_default(), in_ec2.remove(&name));
@@ -108,9 +114,6 @@ async fn work_on(
     jobs: &mut JobRunner<'_>,
     is_of_drills: bool,
 ) -> Result<(), Problem> {
-    if let Some(in_ec2) = cluster.in_ec2.as_ref().filter(|_| !is_of_drills) {
-        log_failure(others::announce(context, &cluster.name, &in_ec2.volumes).await);
-    }
     let (mut is_first, mut has_lease) = (true, false);
     loop {
         let may_begin = is_first || has_time(context, JOB_SECONDS_MIN);
