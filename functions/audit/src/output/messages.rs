@@ -13,7 +13,8 @@ use jiff::SignedDuration;
 
 use super::response::{Audit, Paragraph};
 use super::subject::{self, Item};
-use super::text::{CLUSTERS_MAX, FINDINGS_MAX, findings, limited, notes, paragraphs, worst, worst_first};
+use super::summary::CLUSTERS_MAX;
+use super::text::{FINDINGS_MAX, findings, limited, notes, paragraphs, worst, worst_first};
 use crate::memory::history::{End, Incident};
 use crate::model::Subject;
 use crate::model::finding::Finding;

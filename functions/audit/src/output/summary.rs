@@ -10,6 +10,9 @@ use crate::facts::cluster::AuditedCluster;
 use crate::model::source::Source::{Nodes, Volumes};
 use crate::rules::verdict::Verdict;
 use crate::track::Context;
+
+/// How many clusters a text lists.
+pub const CLUSTERS_MAX: usize = 20;
 use crate::track::runs::Runs;
 
 pub struct Column {

@@ -7,12 +7,11 @@ use itertools::{Itertools, MinMaxResult, chain};
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
 use crate::output::response::{Audit, Paragraph};
-use crate::output::summary::ClusterSummary;
+use crate::output::summary::{CLUSTERS_MAX, ClusterSummary};
 use crate::output::unchecked::Note;
 use crate::track::Context;
 
-/// How many clusters, findings and things that weren't looked at a text lists.
-pub const CLUSTERS_MAX: usize = 20;
+/// How many findings and things that weren't looked at a text lists.
 const UNCHECKED_MAX: usize = 20;
 pub const FINDINGS_MAX: usize = 50;
 
