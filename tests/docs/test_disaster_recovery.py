@@ -248,7 +248,7 @@ def test_step_7_works_without_a_stack(aws, cluster):
     for days in (0, 15):
         aws.advance(days=days)
         audit = aws.command("audit", "--state", STORE)
-        assert audit.returncode == 0 and "deleted on purpose" in audit.stdout, audit
+        assert audit.returncode == 0 and ("deleted on purpose" in audit.stdout) == (days == 0), audit
     assert old <= {*aws.ec2.volumes, *aws.ec2.snapshots}
 
 

@@ -64,7 +64,7 @@ def test_terraform_gives_the_member_a_blank_volume(aws, tmp_path):
 
 @pytest.mark.parametrize("fault", ["damaged", "emptied"])
 def test_the_warning_about_one_of_three_members_ends_without_a_restore(aws, stack, tmp_path, fault):
-    assert "all others run, remove [kops's tags]" in section("docs/runbooks/alerts.md", "not_restorable")
+    [untag] = [block for block in blocks("docs/runbooks/alerts.md", "not_restorable") if "delete-tags" in block]
     cluster = stack.add_cluster(control_plane_nodes=3)
     # A new volume may lack the data for 30 minutes.
     assert stack.run(minutes=45) == []
@@ -76,7 +76,7 @@ def test_the_warning_about_one_of_three_members_ends_without_a_restore(aws, stac
     assert printed.startswith("WARNING") and "from main/b:" in printed
 
     faulty, node = cluster.volumes["main/b"], cluster.attached()["main/b"]
-    remove_tags_of_kops(aws, faulty)
+    run_bash(aws, untag.replace("vol-0123456789abcdef0", faulty))
     assert "explain one-lost-member" in run_bash(aws, f"{AUDIT.strip()} || true")
     run_bash(aws, BACKUP)
     cluster.update_by_kops()

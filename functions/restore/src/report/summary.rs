@@ -250,7 +250,7 @@ fn drift_rows(drift: &Drift) -> Vec<Row> {
     let nodes = match (drift.known_nodes, drift.unknown_nodes.total) {
         _ if drift.are_nodes_unread => {
             "Nodes keep running, unless they are newer than the backup. The backup's records of nodes are \
-             encrypted or damaged, so the newer nodes can't be counted"
+             encrypted or damaged, so such nodes can't be counted"
                 .to_owned()
         }
         (_, 0) => "All other nodes keep running, and so do the pods in the backup".to_owned(),
