@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import date, timedelta
+from datetime import date, datetime, timedelta
 from typing import Any
 from unittest.mock import patch
 
@@ -236,7 +236,13 @@ def _add_history(account: LargeAccount, days: int) -> None:
     """Gives the original the records and locks that weeks of runs would have left."""
     aws, items, name = account.aws, account.table.items, name_of(0)
     drills = account.table.record(f"{name}/drill")
-    items[f"{name}/drill"]["record"]["S"] = json.dumps(drills | {"entries": drills["entries"] * min(20, 2 * days)})
+    [drill] = drills["entries"]
+    times = {field: datetime.fromisoformat(drill[field]) for field in ("started_at", "stage_began_at")}
+    weekly = [
+        drill | {field: (at - timedelta(weeks=back)).isoformat() for field, at in times.items()}
+        for back in reversed(range(min(20, 2 * days)))
+    ]
+    items[f"{name}/drill"]["record"]["S"] = json.dumps(drills | {"entries": weekly})
     # Of kops's backups, those of the last day are remembered, and one of each earlier day. So are the daily snapshots.
     read = items[f"{name}/backups"]
     of_kops = next(value for id, value in read.items() if id.startswith("20"))
