@@ -137,6 +137,10 @@ def test_a_loss_stays_bad_if_the_cluster_is_deleted_and_accepted_afterwards(aws,
 def test_a_cluster_that_is_created_before_midnight_has_a_good_first_day(aws, stack, time):
     at_time(aws, time)
     cluster = stack.add_cluster()
+    # Its etcd hasn't started yet, so it has no backup.
+    s3, folder = aws.boto("s3"), f"{cluster.name}/backups/etcd/main/20"
+    for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=folder)["Contents"]:
+        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
     stack.working.remove(cluster)
     stack.run(minutes=15)
     stack.working.append(cluster)
