@@ -138,9 +138,9 @@ def test_a_cluster_that_is_created_before_midnight_has_a_good_first_day(aws, sta
     at_time(aws, time)
     cluster = stack.add_cluster()
     # Its etcd hasn't started yet, so it has no backup.
-    s3, folder = aws.boto("s3"), f"{cluster.name}/backups/etcd/main/20"
-    for file in s3.list_objects_v2(Bucket="my-kops-state", Prefix=folder)["Contents"]:
-        s3.delete_object(Bucket="my-kops-state", Key=file["Key"])
+    backups = KopsBackups(aws, cluster, STORE)
+    backups.delete(lambda _: True)
+    assert not backups.files()
     stack.working.remove(cluster)
     stack.run(minutes=15)
     stack.working.append(cluster)
