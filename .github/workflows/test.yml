@@ -40,8 +40,6 @@ jobs:
       - run: .ci/run
         env:
           BASE_PYTHON: python3
-          # It would only fill the disk and the cache.
-          CARGO_INCREMENTAL: '0'
 
   deny:
     runs-on: ubuntu-24.04
