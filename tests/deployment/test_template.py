@@ -31,6 +31,7 @@ from harness.programs import require, skip_outside_ci
 from harness.shell import blocks, run_with_real_cli, section
 from harness.stack import metric
 from harness.template import function_properties, policies
+from harness.terraform import trust_installed_provider
 
 ANYTHING = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]})
 TRUST_IN_EC2 = json.dumps(
@@ -790,6 +791,7 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     initialized = subprocess.run(init, cwd=tmp_path, env=cloudformation.environment, capture_output=True, text=True)
     if "Failed to query available provider packages" in initialized.stderr:
         skip_outside_ci("Terraform can't install its AWS provider")
+    cloudformation.environment |= trust_installed_provider(tmp_path)
 
     # The documentation creates the bucket with the AWS CLI.
     cloudformation.boto("s3").create_bucket(

@@ -17,8 +17,10 @@ def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., 
     if code:
         (directory / "backup.tf").write_text(code)
 
+    settings: dict[str, str] = {}
+
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-        environment = aws.environment_of("terraform")
+        environment = aws.environment_of("terraform") | settings
         return subprocess.run(["terraform", *arguments], cwd=directory, env=environment, capture_output=True, text=True)
 
     def terraform(*arguments: str) -> str:
@@ -29,9 +31,18 @@ def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., 
     init = run("init", "-no-color")
     if init.returncode != 0:
         skip_outside_ci(f"Terraform can't install its AWS provider: {init.stderr}")
+    settings |= trust_installed_provider(directory)
     aws.role_assumable_after_seconds = 0
     terraform("apply", "-auto-approve")
     return terraform
+
+
+def trust_installed_provider(directory: Path) -> dict[str, str]:
+    """Variables for the commands after `init`. Otherwise each spends half its time on the checksum of the provider."""
+    [provider] = directory.glob(".terraform/providers/*/hashicorp/aws/*/*")
+    settings = directory / ".terraform/trusting.tfrc"
+    settings.write_text(f'provider_installation {{\n  dev_overrides {{\n    "hashicorp/aws" = "{provider}"\n  }}\n}}\n')
+    return {"TF_CLI_CONFIG_FILE": str(settings)}
 
 
 def create_unmanaged_policy(aws: Any, **schedule: Any) -> Any:
