@@ -13,14 +13,17 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any
 
 for _name in ("AWS_PROFILE", "AWS_DEFAULT_PROFILE"):  # boto3 would load the person's profile
     os.environ.pop(_name, None)
 os.environ["MOTO_EC2_LOAD_DEFAULT_AMIS"] = "false"  # 1,300 snapshots of AMIs would look like the account's own
+os.environ["MOTO_ACCOUNT_ID"] = "123456789012"  # moto would look for the owner of the key in each call
 
 import boto3
 from botocore.awsrequest import AWSPreparedRequest, AWSResponse
+from botocore.handlers import disable_signing
 from moto.autoscaling.models import autoscaling_backends
 from moto.core.base_backend import BackendDict
 from moto.core.botocore_stubber import MockRawResponse
@@ -375,12 +378,16 @@ class EmulatedAws:
                 aws_access_key_id=self.access_key_id,
                 aws_secret_access_key="tests",
             )
-            client.meta.events.register("before-send", self._answer_boto)
+            # Nothing checks a signature, and signing is slow.
+            client.meta.events.register_first("choose-signer", disable_signing)
+            scope = f"{self.access_key_id}/20261122/{region}/{client.meta.service_model.signing_name}/aws4_request"
+            client.meta.events.register("before-send", partial(self._answer_boto, scope))
             self._clients[service, region] = client
         return self._clients[service, region]
 
-    def _answer_boto(self, request: AWSPreparedRequest, **_: Any) -> AWSResponse:
+    def _answer_boto(self, scope: str, request: AWSPreparedRequest, **_: Any) -> AWSResponse:
         headers = {name.lower(): _text(value) for name, value in request.headers.items()}
+        headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={scope}, Signature=0"
         body = request.body.read() if hasattr(request.body, "read") else request.body or b""
         body = body if isinstance(body, bytes) else body.encode()
         path = request.url.removeprefix(self.endpoint)

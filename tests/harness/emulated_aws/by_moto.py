@@ -3,16 +3,17 @@
 import io
 import json
 import secrets
+from contextlib import suppress
 from functools import cache
 from typing import Any
 from urllib.parse import unquote, urlsplit
-from xml.sax.saxutils import escape
 
 import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
-from moto.core import responses
+from moto.core import DEFAULT_ACCOUNT_ID, responses
 from moto.core.request import Request
-from moto.dynamodb.responses import DynamoHandler, DynamoResult
+from moto.dynamodb.exceptions import ConditionalCheckFailed
+from moto.dynamodb.responses import DynamoHandler
 from moto.ec2.responses import EC2Response
 from moto.iam.responses import IamResponse
 from moto.kms.responses import KmsResponse
@@ -41,37 +42,29 @@ responses.gen_amzn_requestid_long = lambda headers: secrets.token_hex(26)
 # Names in S3 may have control codes, which moto's XML writer would refuse.
 xmltodict._validate_text = lambda value, kind: value
 
-
-def _dynamodb_answer(result: DynamoResult, context: responses.ActionContext) -> tuple[int, dict[str, str], str]:
-    """Items already have the form of the answer. moto would look for each type of each attribute under many names."""
-    if context.operation_model.name not in ("GetItem", "Query", "Scan"):
-        return responses.ActionResult.execute_result(result, context)
-    return 200, {"Content-Type": "application/x-amz-json-1.0"}, json.dumps(result.result)
-
-
-def _s3_answer(response: S3Response, result: responses.ActionResult) -> tuple[int, dict[str, str], str]:
-    """Each audit lists hundreds of kops's backups. moto would parse the time of each, only to format it again."""
-    if response.data.get("Action") != "ListObjectsV2":
-        return responses.BaseResponse.serialized(response, result)
-    return 200, {"Content-Type": "application/xml"}, _s3_xml("ListBucketResult", result.result)
+_ITEM_OPERATIONS = {
+    "dynamodb:GetItem": DynamoHandler.get_item,
+    "dynamodb:PutItem": DynamoHandler.put_item,
+    "dynamodb:Query": DynamoHandler.query,
+    "dynamodb:Scan": DynamoHandler.scan,
+    "dynamodb:UpdateItem": DynamoHandler.update_item,
+}
 
 
-def _s3_xml(name: str, value: Any) -> str:
-    """The lists of a listing are flattened: they have no element of their own."""
-    if isinstance(value, list):
-        return "".join(_s3_xml(name, item) for item in value)
-    if isinstance(value, dict):
-        text = "".join(_s3_xml(*member) for member in value.items())
-    else:
-        text = json.dumps(value) if isinstance(value, bool) else escape(str(value))
-    return f"<{name}>{text}</{name}>"
-
-
-DynamoResult.execute_result = _dynamodb_answer
-S3Response.serialized = _s3_answer
+def _answer_about_items(call: Call) -> Answer:
+    """The JSON of these calls and answers already has moto's form. Converting it would take most of the time."""
+    handler = DynamoHandler()
+    handler.current_account, handler.region = DEFAULT_ACCOUNT_ID, call.region
+    handler.body = json.loads(call.request.body)
+    result = _ITEM_OPERATIONS[call.name](handler).result
+    return Answer(200, {"Content-Type": "application/x-amz-json-1.0"}, json.dumps(result).encode())
 
 
 def answer_by_moto(call: Call) -> Answer:
+    if call.name in _ITEM_OPERATIONS:
+        # A failed condition has changed nothing. Its answer may have the item, so moto writes it.
+        with suppress(ConditionalCheckFailed):
+            return _answer_about_items(call)
     request = _moto_request(call)
     try:
         if call.service == "s3":

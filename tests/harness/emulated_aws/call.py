@@ -5,7 +5,7 @@ import re
 import uuid
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 from xml.sax.saxutils import escape
@@ -17,6 +17,7 @@ from moto.core.utils import get_service_model
 from .server import Request
 
 _SIGNED = re.compile(r"Credential=([^/]+)/\d+/([^/]+)/([^/]+)/aws4_request")
+_HEADERS_OF_ATTEMPT = {"amz-sdk-invocation-id", "amz-sdk-request", "authorization", "x-amz-date", "x-amzn-trace-id"}
 
 
 class AwsError(Exception):
@@ -60,23 +61,13 @@ class Call:
 
     @cached_property
     def parameters(self) -> dict[str, Any]:
-        """The parameters, with the same names as in boto3."""
-        model = get_service_model(self.service).operation_model(self.operation)
-        url = urlsplit(self.request.path)
-        is_form = model.service_model.protocol in ("ec2", "query")
-        values = parse_qsl(self.request.body.decode() if is_form else url.query, keep_blank_values=True)
-        parser = PROTOCOL_PARSERS[model.service_model.protocol](model, map_type=dict)
-        parsed = parser.parse(
-            {
-                "method": self.request.method,
-                "values": _Values(values),
-                "headers": self.request.headers,
-                "body": self.request.body,
-                "url_path": url.path,
-                "url_params": _match_path(self.service, self.request)[1],
-            }
-        )
-        return parsed or {}
+        """The parameters, with the same names as in boto3. Equal reads share them, so don't change them."""
+        request = self.request
+        if self.service == "dynamodb":
+            return json.loads(request.body)
+        headers = tuple(header for header in request.headers.items() if header[0] not in _HEADERS_OF_ATTEMPT)
+        parse = _parameters if self.is_write else _parameters_of_read
+        return parse(self.service, self.operation, request.method, request.path, headers, request.body)
 
     @property
     def is_write(self) -> bool:
@@ -85,6 +76,30 @@ class Call:
     @property
     def name(self) -> str:
         return f"{self.service}:{self.operation}"
+
+
+def _parameters(
+    service: str, operation: str, method: str, path: str, headers: tuple[tuple[str, str], ...], body: bytes
+) -> dict[str, Any]:
+    model, url = _operation_model(service, operation), urlsplit(path)
+    is_form = model.service_model.protocol in ("ec2", "query")
+    values = parse_qsl(body.decode() if is_form else url.query, keep_blank_values=True)
+    parser = PROTOCOL_PARSERS[model.service_model.protocol](model, map_type=dict)
+    parsed = parser.parse(
+        {
+            "method": method,
+            "values": _Values(values),
+            "headers": dict(headers),
+            "body": body,
+            "url_path": url.path,
+            "url_params": _match_path(service, method, path)[1],
+        }
+    )
+    return parsed or {}
+
+
+# The schedule and the audit repeat the same reads all day.
+_parameters_of_read = lru_cache(maxsize=2000)(_parameters)
 
 
 class _Values(dict[str, str]):
@@ -108,20 +123,17 @@ def read_call(request: Request, at: datetime) -> Call:
     elif request.method == "POST" and (action := re.match(rb"(?:.*&)?Action=(\w+)", request.body)):
         operation = action[1].decode()
     else:
-        operation = _match_path(service, request)[0]
+        operation = _match_path(service, request.method, request.path)[0]
     return Call(request, at, service, operation, access_key_id, region)
 
 
-def _match_path(service: str, request: Request) -> tuple[str, dict[str, str]]:
+@lru_cache(maxsize=2000)
+def _match_path(service: str, method: str, path: str) -> tuple[str, dict[str, str]]:
     """The operation of a REST service, and the parameters in the path."""
-    url = urlsplit(request.path)
+    url = urlsplit(path)
     query = {*parse_qsl(url.query, keep_blank_values=True)}
     for operation in _rest_operations(service):
-        if (
-            operation.method == request.method
-            and operation.query <= query
-            and (match := operation.path.fullmatch(url.path))
-        ):
+        if operation.method == method and operation.query <= query and (match := operation.path.fullmatch(url.path)):
             return operation.name, {name: unquote(value) for name, value in match.groupdict().items()}
     return "", {}
 

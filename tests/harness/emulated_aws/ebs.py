@@ -40,6 +40,9 @@ _LAST_CHANGE = re.compile(
     rb"(?P<version> \x01\*)(?P<size>..)(?P<prefix>k8s:enc:aescbc:v1:key1:)...",
     re.DOTALL,
 )
+# Images are mostly zeros, where that pattern would begin to match at each byte. So it is only tried around its key.
+_LAST_KEY = b"/registry/secrets/shop/payment-key"
+_BYTES_BEFORE_KEY = 19
 
 
 def list_blocks(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
@@ -67,10 +70,9 @@ def get_block(aws: "EmulatedAws", call: Call) -> Answer:
     index = int(call.parameters["BlockIndex"])
     if call.parameters.get("BlockToken") != _token(snapshot, index):
         raise AwsError("ValidationException", "The block token is invalid.")
-    data, checksum, has_leases = _block(snapshot.image, index, os.stat(snapshot.image).st_mtime_ns)
-    changes = getattr(snapshot, "changes", 0)
-    if has_leases or changes:
-        data = with_changes(renewed(data, getattr(snapshot, "live_until", None)), changes)
+    data, checksum, is_living = _block(snapshot.image, index, os.stat(snapshot.image).st_mtime_ns)
+    if is_living:
+        data = with_changes(renewed(data, getattr(snapshot, "live_until", None)), getattr(snapshot, "changes", 0))
         checksum = _checksum(data)
     headers = {
         "Content-Type": "application/octet-stream",
@@ -85,10 +87,10 @@ def get_block(aws: "EmulatedAws", call: Call) -> Answer:
 
 @lru_cache(maxsize=128)
 def _block(path: str, index: int, _changed_ns: int) -> tuple[bytes, str, bool]:
-    """The data in an image, its checksum, and whether it has Leases."""
+    """The data in an image, its checksum, and whether it has Leases or the last change."""
     with open(path, "rb") as image:
         data = os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES).ljust(BLOCK_BYTES, b"\0")
-    return data, _checksum(data), bool(_RENEWED.search(data))
+    return data, _checksum(data), bool(_RENEWED.search(data)) or _LAST_KEY in data
 
 
 def _checksum(data: bytes) -> str:
@@ -112,7 +114,11 @@ def with_changes(data: bytes, changes: int) -> bytes:
         record = [change["key"], _varint_of(5, revision), change["version"], size, change["prefix"]]
         return revision.to_bytes(8) + b"".join(record)
 
-    return _LAST_CHANGE.sub(raised, data) if changes else data
+    changed, position = bytearray(data), 0
+    while changes and (position := data.find(_LAST_KEY, position + 1)) > 0:
+        if change := _LAST_CHANGE.match(data, position - _BYTES_BEFORE_KEY):
+            changed[change.start() : change.end()] = raised(change)
+    return bytes(changed)
 
 
 def _varint_of(size: int, number: int) -> bytes:

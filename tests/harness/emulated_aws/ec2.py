@@ -6,7 +6,7 @@ testdata/aws/ebs.
 
 import re
 from datetime import timedelta
-from functools import cache
+from functools import lru_cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
@@ -132,15 +132,19 @@ def matches(item: Item, name: str, patterns: list[str]) -> bool:
         values = [item[_FILTERS[name]]]
     else:
         raise AwsError("InvalidParameterValue", f"The filter '{name}' is invalid")
-    return any(_pattern(pattern).fullmatch(value) for pattern in patterns for value in values)
+    return bool(patterns) and any(map(_any_of(*patterns).fullmatch, values))
 
 
-@cache
-def _pattern(pattern: str) -> re.Pattern[str]:
+@lru_cache(maxsize=1000)
+def _any_of(*patterns: str) -> re.Pattern[str]:
+    return re.compile("|".join(map(_translated, patterns)), re.DOTALL)
+
+
+def _translated(pattern: str) -> str:
     """Translates a pattern with the wildcards `*` and `?`. A backslash escapes the next character."""
     wildcards = {"*": ".*", "?": "."}
     pieces = re.findall(r"\\?.", pattern, re.DOTALL)
-    return re.compile("".join(wildcards.get(piece, re.escape(piece[-1])) for piece in pieces), re.DOTALL)
+    return "".join(wildcards.get(piece, re.escape(piece[-1])) for piece in pieces)
 
 
 def _select(aws: "EmulatedAws", call: Call, kind: str, items: list[Item]) -> Item:

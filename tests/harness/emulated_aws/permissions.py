@@ -53,9 +53,7 @@ class Permissions:
         if call.operation == "StartSnapshot" and not self.start_snapshot_sets_create_action:
             for need in needs:
                 need.context.pop("ec2:createaction", None)
-        applying = [
-            [index for index, statement in enumerate(self.statements) if _applies(statement, need)] for need in needs
-        ]
+        applying = [self._applying(need) for need in needs]
         denied = [need for need, indexes in zip(needs, applying, strict=True) if not self._is_allowed(indexes)]
         if denied:
             self.denied += denied
@@ -65,7 +63,14 @@ class Permissions:
         self.used |= {(index, need.action) for need, indexes in zip(needs, applying, strict=True) for index in indexes}
 
     def allows(self, need: Need) -> bool:
-        return self._is_allowed([index for index, one in enumerate(self.statements) if _applies(one, need)])
+        return self._is_allowed(self._applying(need))
+
+    def _applying(self, need: Need) -> list[int]:
+        return [
+            index
+            for index, statement in enumerate(self.statements)
+            if _is_among(need.action, *_listed(statement["Action"])) and _applies(statement, need)
+        ]
 
     def _is_allowed(self, indexes: list[int]) -> bool:
         return bool(indexes) and all(self.statements[index]["Effect"] == "Allow" for index in indexes)
@@ -133,15 +138,17 @@ def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
+@cache
+def _is_among(action: str, *patterns: str) -> bool:
+    return any(_is_like(action.lower(), pattern.lower()) for pattern in patterns)
+
+
 def _applies(statement: dict[str, Any], need: Need) -> bool:
-    return (
-        any(_is_like(need.action.lower(), action.lower()) for action in _listed(statement["Action"]))
-        and any(_is_like(need.resource, resource) for resource in _listed(statement["Resource"]))
-        and all(
-            _holds(operator, need.context.get(key.lower(), []), [str(value) for value in _listed(wanted)])
-            for operator, keys in statement.get("Condition", {}).items()
-            for key, wanted in keys.items()
-        )
+    """Whether the resources and the conditions of a statement match."""
+    return any(_is_like(need.resource, resource) for resource in _listed(statement["Resource"])) and all(
+        _holds(operator, need.context.get(key.lower(), []), [str(value) for value in _listed(wanted)])
+        for operator, keys in statement.get("Condition", {}).items()
+        for key, wanted in keys.items()
     )
 
 

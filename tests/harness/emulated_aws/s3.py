@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from moto.core.utils import get_service_model
-from moto.s3.models import s3_backends
+from moto.s3.models import FakeKey, s3_backends
 
+from . import s3_reads
 from .by_moto import answer_by_moto
-from .call import Answer, AwsError, Call, without_control_codes
+from .call import Answer, AwsError, Call
 
 if TYPE_CHECKING:
     from .aws import EmulatedAws
@@ -40,13 +41,17 @@ def check_region(aws: "EmulatedAws", call: Call) -> None:
 
 
 def answer(aws: "EmulatedAws", call: Call) -> Answer:
-    answer = answer_by_moto(call)
-    if call.operation == "ListObjectsV2":
-        answer.body = without_control_codes(answer.body.decode()).encode()
+    bucket, name = bucket_of(aws, call), call.parameters.get("Key")
+    if bucket and call.operation == "ListObjectsV2":
+        return s3_reads.list_objects(bucket, call.parameters)
+    is_plain = bucket and call.operation == "HeadObject" and call.parameters.keys() == {"Bucket", "Key"}
+    if is_plain and not bucket.policy and isinstance(file := bucket.keys.get(name), FakeKey):
+        answer = s3_reads.head_object(file)
+    else:
+        answer = answer_by_moto(call)
     if call.operation == "GetBucketVersioning":  # moto gives the outer element another name than S3 does
         answer.body = re.sub(rb"GetBucketVersioning\w+", b"VersioningConfiguration", answer.body)
     if call.operation in ("HeadObject", "GetObject") and answer.status == 200:
-        bucket, name = bucket_of(aws, call), call.parameters["Key"]
         if expirations := sorted(_expirations(bucket, name)):
             date, rule = expirations[0][0], quote(expirations[0][1])
             answer.headers["x-amz-expiration"] = f'expiry-date="{date:%a, %d %b %Y %H:%M:%S GMT}", rule-id="{rule}"'
