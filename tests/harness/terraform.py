@@ -10,7 +10,7 @@ from typing import Any
 from harness.programs import require, skip_outside_ci
 
 
-def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., str]:
+def start_terraform(aws: Any, directory: Path, code: str = "", checks_provider: bool = False) -> Callable[..., str]:
     """Creates the resources in `code`, or else those in fixtures/terraform. Returns a function that runs Terraform."""
     require("terraform")
     shutil.copytree(Path(__file__).parents[1] / "fixtures/terraform", directory, dirs_exist_ok=True)
@@ -31,7 +31,8 @@ def start_terraform(aws: Any, directory: Path, code: str = "") -> Callable[..., 
     init = run("init", "-no-color")
     if init.returncode != 0:
         skip_outside_ci(f"Terraform can't install its AWS provider: {init.stderr}")
-    settings |= trust_installed_provider(directory)
+    if not checks_provider:
+        settings |= trust_installed_provider(directory)
     aws.role_assumable_after_seconds = 0
     terraform("apply", "-auto-approve")
     return terraform

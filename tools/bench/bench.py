@@ -75,7 +75,7 @@ def plan(aws: Aws) -> None:
     """`converge` and Terraform compare the same role and DLM policy with the desired ones."""
     with tempfile.TemporaryDirectory() as directory:
         try:
-            terraform = start_terraform(aws, Path(directory))
+            terraform = start_terraform(aws, Path(directory), checks_provider=True)
         except pytest.skip.Exception as reason:
             print(f"converge and Terraform: not measured. {str(reason).partition(':')[0]}.")
             return
