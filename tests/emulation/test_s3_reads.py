@@ -3,6 +3,7 @@
 from unittest.mock import patch
 
 import pytest
+from botocore.exceptions import ClientError
 
 from harness.emulated_aws.aws import OPERATIONS
 
@@ -47,3 +48,8 @@ def test_a_file_has_the_same_headers(s3):
         with by_moto():
             motos = s3.head_object(Bucket="store", Key=name)
         assert ours | {"ResponseMetadata": None} == motos | {"ResponseMetadata": None}
+
+
+def test_an_empty_token_is_refused(s3):
+    with pytest.raises(ClientError, match="InvalidArgument"):
+        s3.list_objects_v2(Bucket="store", ContinuationToken="")

@@ -12,7 +12,6 @@ import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
 from moto.core import DEFAULT_ACCOUNT_ID, responses
 from moto.core.request import Request
-from moto.dynamodb.exceptions import ConditionalCheckFailed
 from moto.dynamodb.responses import DynamoHandler
 from moto.ec2.responses import EC2Response
 from moto.iam.responses import IamResponse
@@ -62,8 +61,8 @@ def _answer_about_items(call: Call) -> Answer:
 
 def answer_by_moto(call: Call) -> Answer:
     if call.name in _ITEM_OPERATIONS:
-        # A failed condition has changed nothing. Its answer may have the item, so moto writes it.
-        with suppress(ConditionalCheckFailed):
+        # A refused call is repeated the long way, so that moto writes the error.
+        with suppress(HTTPException):
             return _answer_about_items(call)
     request = _moto_request(call)
     try:

@@ -42,7 +42,8 @@ def check_region(aws: "EmulatedAws", call: Call) -> None:
 
 def answer(aws: "EmulatedAws", call: Call) -> Answer:
     bucket, name = bucket_of(aws, call), call.parameters.get("Key")
-    if bucket and call.operation == "ListObjectsV2":
+    is_usual = "FetchOwner" not in call.parameters and call.parameters.get("ContinuationToken") != ""
+    if bucket and call.operation == "ListObjectsV2" and is_usual:
         return s3_reads.list_objects(bucket, call.parameters)
     is_plain = bucket and call.operation == "HeadObject" and call.parameters.keys() == {"Bucket", "Key"}
     if is_plain and not bucket.policy and isinstance(file := bucket.keys.get(name), FakeKey):
