@@ -57,8 +57,6 @@ acceptance: .venv/installed ## Destroy and restore a throwaway cluster in a real
 .PHONY: lint
 lint: .venv/installed .venv-sam/installed .venv-checkov/installed ## Check format, Rust and Python code, the template, and links in the documentation
 	cargo fmt --all --check
-	cargo clippy --locked --all-targets -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --workspace --document-private-items
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
 	MYPYPATH=tests:tools/bench .venv/bin/mypy --strict --follow-imports=silent --ignore-missing-imports --cache-dir=target/mypy $(TYPED)
@@ -69,6 +67,9 @@ lint: .venv/installed .venv-sam/installed .venv-checkov/installed ## Check forma
 	  --file template.yaml target/template.json deployment/replica.yaml deployment/terraform/main.tf
 	$(PYTHON) tests/docs/links.py
 	.venv-sam/bin/zizmor --offline --quiet .github
+	@# These come last, because they lock target/. In CI, the tests have begun by then.
+	cargo clippy --locked --all-targets -- -D warnings
+	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --workspace --document-private-items
 
 .PHONY: docs
 docs: .venv/installed ## Write the real output of the commands to the pages
