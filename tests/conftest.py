@@ -12,6 +12,8 @@ from harness.lambda_runtime import ROOT
 from harness.programs import require
 from harness.stack import Stack
 
+pytest_plugins = ["harness.costs"]
+
 sys.path += [str(ROOT / "tools" / name) for name in ("acceptance", "demo")]
 
 

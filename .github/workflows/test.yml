@@ -32,8 +32,8 @@ jobs:
         with:
           path: |
             ~/.cargo/registry
-            target/debug
-          key: test-${{ runner.os }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock') }}
+            ~/.cache/etcd-backup/build
+          key: build-${{ runner.os }}-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - name: Allow user namespaces, which the tests with a small disk need
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -82,6 +82,8 @@ class EmulatedAws:
     region = "eu-west-2"
     # The key that the tests' own clients sign with.
     access_key_id = "AKIATESTS00000000000"
+    # Those of the programs and of the tests' own clients. `reset` leaves it alone.
+    calls_of_process = 0
 
     def __init__(self) -> None:
         self.clock = Clock(self._settle)
@@ -386,6 +388,7 @@ class EmulatedAws:
         return self._clients[service, region]
 
     def _answer_boto(self, scope: str, request: AWSPreparedRequest, **_: Any) -> AWSResponse:
+        EmulatedAws.calls_of_process += 1
         headers = {name.lower(): _text(value) for name, value in request.headers.items()}
         headers["authorization"] = f"AWS4-HMAC-SHA256 Credential={scope}, Signature=0"
         body = request.body.read() if hasattr(request.body, "read") else request.body or b""
@@ -432,6 +435,7 @@ class EmulatedAws:
     # Calls
 
     def _serve(self, request: Request) -> None:
+        EmulatedAws.calls_of_process += 1
         self.clock.move_to(self.now + timedelta(seconds=self.call_seconds))
         call = read_call(request, self.now)
         if function := self.functions.get(call.access_key_id):
