@@ -124,6 +124,19 @@ def damaged_volume(name: str) -> Path:
     return _make(f"damaged-volumes-{name}", unpack) / f"{name}.img"
 
 
+def trashcan_set(name: str) -> dict[str, Path]:
+    """The volumes of a set in the fixture trashcans, for `put_on`."""
+
+    def unpack(directory: Path) -> None:
+        with (
+            zstandard.open(FIXTURES / f"trashcans/{name}.tar.zst") as file,
+            tarfile.open(fileobj=file, mode="r|") as archive,
+        ):
+            archive.extractall(directory)
+
+    return {f"main/{member}": _make(f"trashcans-{name}", unpack) / name / f"{member}.img" for member in "abc"}
+
+
 def kubernetes_objects(name: str) -> Path:
     """The image of a volume with the database `before` or `after` of the fixture kubernetes-objects."""
 

@@ -343,6 +343,7 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Data(ReadError::NoFilesystem)) => Verification::Damaged(Reason::NoFilesystem),
             Err(OpenError::Data(ReadError::NoEtcdData)) => Verification::Damaged(Reason::NoEtcdData),
             Err(OpenError::Data(ReadError::NoKubernetes)) => Verification::Damaged(Reason::NoKubernetes),
+            Err(OpenError::Data(ReadError::Quarantined)) => Verification::Damaged(Reason::Quarantined),
             Err(OpenError::Data(ReadError::Unsupported(reason))) => {
                 Verification::Unreadable(Reason::Other(sanitize(&reason)))
             }

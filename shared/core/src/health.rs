@@ -495,8 +495,8 @@ impl<'a> Observation<'a> {
     /// Test: `test_good_backups_of_kops_do_not_hide_bad_snapshots`.
     fn bad_snapshot(&self, member: &Member) -> Option<(Backup, Verification)> {
         let volume = self.volumes.iter().find(|volume| Some(&volume.id) == member.volume.as_ref())?;
-        let (snapshot, found) =
-            self.snapshots_of(volume).find_map(|one| Some((one, self.backups.known.get(&one.id)?)))?;
+        let mut telling = self.snapshots_of(volume).filter(|one| !self.backups.is_quarantined(one));
+        let (snapshot, found) = telling.find_map(|one| Some((one, self.backups.known.get(&one.id)?)))?;
         let is_bad = match found {
             Verification::Good(_) => false,
             Verification::Unreadable(_) => true,

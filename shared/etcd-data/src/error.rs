@@ -20,6 +20,9 @@ pub enum ReadError {
     NoFilesystem,
     #[error("The volume is blank: its file system has no etcd data.")]
     NoEtcdData,
+    /// etcd-manager restores a backup by copying its keys one by one into a new etcd, which it quarantines meanwhile.
+    #[error("etcd-manager had quarantined this etcd, so it may only have a part of the keys.")]
+    Quarantined,
     /// The data violates its own format.
     #[error("{0}")]
     Damaged(String),

@@ -132,6 +132,7 @@ impl NewCluster {
         let state = EtcdState {
             cluster: EtcdCluster { cluster_token: self.token.clone(), nodes: nodes.collect() },
             etcd_version: self.etcd_version.clone(),
+            quarantined: false,
         };
         state.encode_to_vec()
     }

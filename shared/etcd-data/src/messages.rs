@@ -12,6 +12,9 @@ pub(crate) struct EtcdState {
     pub cluster: EtcdCluster,
     #[prost(string, tag = "3")]
     pub etcd_version: String,
+    /// Whether etcd-manager keeps the API server away from this etcd.
+    #[prost(bool, tag = "4")]
+    pub quarantined: bool,
 }
 
 #[derive(Message)]

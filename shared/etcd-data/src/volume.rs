@@ -36,10 +36,14 @@ pub struct VolumeInfo {
 /// # Errors
 ///
 /// [`ReadError::Damaged`] if the volume has no database, and [`ReadError::Unsupported`] if the volume has
-/// an unknown format, or if it isn't clear which database is the current one.
+/// an unknown format, or if it isn't clear which database is the current one. [`ReadError::Quarantined`] if that
+/// database may be incomplete.
 pub fn copy_database(volume: &dyn ReadVolume, target: &mut dyn Write) -> Result<VolumeInfo, ReadError> {
     let ext4 = Ext4::open(volume)?;
     let state = read_state(&ext4)?;
+    if state.as_ref().is_some_and(|state| state.quarantined) {
+        return Err(ReadError::Quarantined);
+    }
     let (directory, database) = find_database(&ext4, state.as_ref())?;
     // The database comes last, because it pushes the directories out of a reader's cache.
     let info = VolumeInfo {

@@ -1,6 +1,6 @@
 //! What the backups that were read show of a cluster's data, above all its age.
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, STALE_AFTER};
+use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, STALE_AFTER, Source};
 use etcd_backup_core::restore::Check;
 use jiff::{SignedDuration, Timestamp};
 
@@ -11,6 +11,8 @@ pub struct Data {
     /// The newest backups that are clearly later than that, although they were read.
     pub damaged: Option<Backup>,
     pub stale: Option<Backup>,
+    /// The newest snapshot of a quarantined etcd, unless a later backup shows that etcd-manager has lifted that.
+    pub quarantined: Option<Backup>,
     /// The good backup whose data has changed last. A member that is cut off keeps an alarm that the others have disarmed.
     pub last_changed: Option<Backup>,
     /// How often the schedule reads a backup.
@@ -23,8 +25,12 @@ impl Data {
         let by_change =
             |(one, data): &(&Backup, &BackupMetadata)| (backups.changed_at(one, data), one.at, data.alarm().is_some());
         let last_changed = all_good.max_by_key(by_change).map(|(backup, _)| backup.clone());
+        // etcd-manager makes no backups during a quarantine.
+        let is_served = |one: &Backup| one.source == Source::StateStore || backups.metadata(one).is_some();
+        let mut since_served = backups.all.iter().filter(|one| !one.is_from_future(now)).take_while(|one| !is_served(one));
+        let quarantined = since_served.find(|one| backups.is_quarantined(one)).cloned();
         let Some((good, metadata)) = backups.newest_accepted(now) else {
-            return Self { last_changed, ..Self::default() };
+            return Self { quarantined, last_changed, ..Self::default() };
         };
         let good_at = metadata.state_at(good.at);
         let later = || backups.all.iter().filter(|one| one.at > good_at + STALE_AFTER && !one.is_from_future(now));
@@ -41,6 +47,7 @@ impl Data {
             good_at: Some(good_at),
             damaged: later().find(is_unusable).cloned(),
             stale: later().find(is_stale).cloned(),
+            quarantined,
             last_changed,
             read_interval: good.read_interval(Some(metadata)),
         }

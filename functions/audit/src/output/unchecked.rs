@@ -67,7 +67,11 @@ pub fn missing_evidence(context: &Context, results: &Results) -> Vec<Note> {
                     missing_evidence::of_start(context, cluster)
                         .or_else(|| missing_evidence::of_snapshots(context, cluster)),
                 );
-                own.extend(chain!(missing_evidence::of_restore(cluster), missing_evidence::of_command(cluster)));
+                own.extend(chain!(
+                    missing_evidence::of_restore(cluster),
+                    missing_evidence::of_command(cluster),
+                    missing_evidence::of_quarantine(cluster)
+                ));
             }
         }
         missing.extend(own.into_iter().map(|text| Note::new([name], text)));

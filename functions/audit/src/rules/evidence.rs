@@ -139,6 +139,7 @@ pub fn is_back(context: &Context, results: &Results, cluster: &AuditedCluster) -
         && !has_outage
         && missing_evidence::of_members(cluster).is_empty()
         && missing_evidence::of_start(context, cluster).or(missing_evidence::of_restore(cluster)).is_none()
+        && missing_evidence::of_quarantine(cluster).is_none()
 }
 
 /// Whether a cluster with protokube has all its volumes attached.

@@ -44,6 +44,16 @@ pub fn of_start(context: &Context, cluster: &AuditedCluster) -> Option<String> {
     is_unproven.then(|| format!("{} has just started, and no backup of kops shows yet that etcd works.", cluster.name))
 }
 
+/// A note if etcd-manager may still be copying a backup into a new etcd.
+pub fn of_quarantine(cluster: &AuditedCluster) -> Option<String> {
+    let at = cluster.data.quarantined.as_ref().map(|snapshot| snapshot.at).filter(|at| Some(*at) > cluster.restored_at())?;
+    Some(format!(
+        "etcd-manager had quarantined etcd of {} at {}, and no backup shows yet that it serves again.",
+        cluster.name,
+        utc(at)
+    ))
+}
+
 /// A note after a restore that the stack doesn't know.
 pub fn of_restore(cluster: &AuditedCluster) -> Option<String> {
     cluster.records?.unknown_restore_at(&cluster.etcd)?;

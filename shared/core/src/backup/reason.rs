@@ -6,12 +6,13 @@ use crate::format::sanitize;
 
 /// The names that records have for the reasons on which a decision depends.
 ///
-/// The second name of each is the one that earlier versions have stored. It must never change.
-const STORED: [(Reason, &str, &str); 4] = [
-    (Reason::NoEtcdData, "no_etcd_data", "The volume is blank: its file system has no etcd data."),
-    (Reason::NoFilesystem, "no_filesystem", "The volume is blank: it has no filesystem."),
-    (Reason::NoKubernetes, "no_kubernetes", "Kubernetes isn't in the database: it has no namespace kube-system."),
-    (Reason::Protokube, "protokube", "The volume was set up by protokube, which kops used before etcd-manager."),
+/// The first name of each is written. The others are those that earlier versions have stored, and must never change.
+const STORED: [(Reason, &[&str]); 5] = [
+    (Reason::NoEtcdData, &["no_etcd_data", "The volume is blank: its file system has no etcd data."]),
+    (Reason::NoFilesystem, &["no_filesystem", "The volume is blank: it has no filesystem."]),
+    (Reason::NoKubernetes, &["no_kubernetes", "Kubernetes isn't in the database: it has no namespace kube-system."]),
+    (Reason::Protokube, &["protokube", "The volume was set up by protokube, which kops used before etcd-manager."]),
+    (Reason::Quarantined, &["quarantined"]),
 ];
 
 /// Why a backup is damaged or unreadable.
@@ -27,6 +28,9 @@ pub enum Reason {
     NoFilesystem,
     #[error("The volume is blank: its file system has no etcd data.")]
     NoEtcdData,
+    /// It shows what etcd-manager was doing, and nothing about the volume or about a loss.
+    #[error("etcd-manager had quarantined this etcd, so it may only have a part of the keys.")]
+    Quarantined,
     /// This text is only shown.
     #[error("{}", sanitize(.0))]
     Other(String),
@@ -41,7 +45,7 @@ impl Reason {
 
 impl From<String> for Reason {
     fn from(stored: String) -> Self {
-        let known = STORED.into_iter().find(|(_, name, old_name)| [*name, *old_name].contains(&stored.as_str()));
+        let known = STORED.into_iter().find(|(_, names)| names.contains(&stored.as_str()));
         known.map_or(Self::Other(stored), |(reason, ..)| reason)
     }
 }
@@ -50,7 +54,7 @@ impl From<Reason> for String {
     fn from(reason: Reason) -> Self {
         match reason {
             Reason::Other(text) => text,
-            known => STORED.into_iter().filter(|(one, ..)| *one == known).map(|(_, name, _)| name).collect(),
+            known => STORED.into_iter().filter(|(one, ..)| *one == known).map(|(_, names)| names[0]).collect(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::accepted::Accepted;
-use super::{Backup, BackupMetadata, RENEWED_WITHIN, Source, Unusable, Verification};
+use super::{Backup, BackupMetadata, RENEWED_WITHIN, Reason, Source, Unusable, Verification};
 use crate::cluster::Cluster;
 use crate::ids::BackupId;
 
@@ -102,6 +102,10 @@ impl Backups {
 
     pub fn is_damaged(&self, backup: &Backup) -> bool {
         matches!(self.known.get(&backup.id), Some(Verification::Damaged(_)))
+    }
+
+    pub fn is_quarantined(&self, backup: &Backup) -> bool {
+        self.known.get(&backup.id) == Some(&Verification::Damaged(Reason::Quarantined))
     }
 
     pub fn is_unreadable(&self, backup: &Backup) -> bool {

@@ -75,9 +75,7 @@ pub struct BackupStoreProblem {
     cluster: ClusterName,
     pub etcd_cluster: EtcdClusterName,
     location: S3Prefix,
-    /// The paths of the commands that etcd-manager hasn't applied yet.
-    ///
-    /// Only `etcd-manager-ctl restore-backup` writes any.
+    /// The paths of the commands that etcd-manager hasn't applied yet, or is applying now.
     commands: Vec<String>,
     newest_backup: Option<KopsBackup>,
     may_run_kops: bool,
@@ -206,7 +204,8 @@ impl BackupStoreProblem {
         match &self.fault {
             Flaw::CommandWaits => format!(
                 "A command to restore a backup waits in the state store for {name}. etcd-manager applies it when its \
-                 leader restarts, and overwrites newer data."
+                 leader restarts, and overwrites newer data. It comes from etcd-manager-ctl, or from etcd-manager \
+                 itself when etcd's version changes."
             ),
             Flaw::CreatedMissing => format!(
                 "The file etcd-cluster-created of {name} is missing in the state store. Without it, etcd-manager \
@@ -242,9 +241,15 @@ impl BackupStoreProblem {
         let repair = self.repair(shell);
         match self.fault {
             Flaw::CommandWaits => advice!(
-                "Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:"
+                "If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, \
+                 it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the \
+                 newest backup from before the API server stopped answering."
             )
-            .commands(self.script(self.deletions(shell))),
+            .then(
+                "Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is \
+                 using etcd-manager-ctl, ask them first. This deletes it:",
+            )
+            .commands(self.script(self.commands.iter().map(|path| with_file(shell.s3("s3 rm"), path)).collect())),
             Flaw::CreatedMissing => {
                 // An old cluster whose backups have expired looks the same as a new one.
                 let write = if self.newest_backup.is_some() {
@@ -290,8 +295,7 @@ impl BackupStoreProblem {
 
     /// Writes both control files. If [`SPEC`] existed without [`CREATED`], etcd-manager would empty etcd.
     fn repair(&self, shell: &Shell) -> Advice {
-        let mut steps = self.deletions(shell);
-        steps.extend([write_created(shell), ShellCommand::new("sleep 60"), with_file(shell.s3("s3 ls"), CREATED)]);
+        let mut steps = vec![write_created(shell), ShellCommand::new("sleep 60"), with_file(shell.s3("s3 ls"), CREATED)];
         let and_then = if let Some(newest) = &self.newest_backup {
             let meta = with_file(shell.s3("s3 cp"), &format!("{}{BACKUP}", newest.id));
             steps.push(meta.words("- | jq -ce .clusterSpec").into_variable("SPEC"));
@@ -310,15 +314,13 @@ impl BackupStoreProblem {
         )
         .commands(self.script(steps))
         .then(and_then)
-        .then(
+        .then(if self.commands.is_empty() {
             "etcd-manager makes backups again after all control-plane nodes have been replaced, one at a time or by a \
-             restore.",
-        )
-    }
-
-    fn deletions(&self, shell: &Shell) -> Vec<ShellCommand> {
-        let delete = |path: &String| with_file(shell.s3("s3 rm"), path);
-        self.commands.iter().map(delete).collect()
+             restore."
+        } else {
+            "Replace no control-plane node while the command to restore a backup waits, because a new node would apply \
+             it. etcd-manager makes backups again after all nodes have been replaced."
+        })
     }
 
     /// A shell script in which each step only runs if the one before has succeeded. `$E` is the folder.
@@ -482,15 +484,16 @@ mod tests {
         "#);
     }
 
-    /// The repair includes new control-plane nodes. They would apply the command.
+    /// Only one step deletes the command, and it says when that is safe.
     #[test]
     fn a_command_waits() {
         let command = "control/2026-11-20T15:02:11Z-000000/_command.json";
         insta::assert_snapshot!(after(|store| {
             store.files.insert(command.to_owned());
         }), @r#"
-        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data.
-        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
+        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data. It comes from etcd-manager-ctl, or from etcd-manager itself when etcd's version changes.
+        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering.
+        Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
         "#);
@@ -498,21 +501,21 @@ mod tests {
             store.files.insert(command.to_owned());
             store.files.remove(SPEC);
         }), @r#"
-        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data.
-        (prevents a restore) Delete the command, unless somebody is restoring this cluster with etcd-manager-ctl right now:
+        A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data. It comes from etcd-manager-ctl, or from etcd-manager itself when etcd's version changes.
+        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering.
+        Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
 
         The file etcd-cluster-spec of main of k8s.mycompany.tld is missing in the state store. Without it, etcd-manager makes no backups after its leader has restarted.
         (warning) Write both files again, because the other one is probably as old. Nobody may run kops update cluster, kops reconcile cluster or terraform apply before these commands have succeeded. They take a minute.
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
-        aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json &&
-          echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
+        echo "{\"timestamp\":$(date +%s)000000000}" | aws s3 cp - "$E"/control/etcd-cluster-created &&
           sleep 60 &&
           aws s3 ls "$E"/control/etcd-cluster-created &&
           SPEC=$(aws s3 cp "$E"/2026-11-22T07:15:12Z-000042/_etcd_backup.meta - | jq -ce .clusterSpec) &&
           echo "$SPEC" | aws s3 cp - "$E"/control/etcd-cluster-spec
-        etcd-manager makes backups again after all control-plane nodes have been replaced, one at a time or by a restore.
+        Replace no control-plane node while the command to restore a backup waits, because a new node would apply it. etcd-manager makes backups again after all nodes have been replaced.
         "#);
     }
 }

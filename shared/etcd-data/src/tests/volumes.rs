@@ -50,6 +50,14 @@ fn old_databases_are_ignored() {
     }
 }
 
+/// The half-filled databases are intact, and have `kube-system` and the higher revision.
+#[test]
+fn a_quarantined_database_is_not_copied() {
+    for volume in volumes(SHARED, "trashcans/half-copied").values() {
+        assert_eq!(volume.database().unwrap_err(), ReadError::Quarantined);
+    }
+}
+
 #[test]
 fn damaged_and_unusual_volumes_are_told_apart() {
     let describe = |volume: &Volume| {
