@@ -105,12 +105,12 @@ pub fn absolute_path(text: &str) -> Result<String, String> {
 }
 
 #[derive(Clone)]
-pub enum Source {
+pub enum FileOrCluster {
     File(PathBuf),
     Cluster(ClusterName),
 }
 
-impl Source {
+impl FileOrCluster {
     /// A path has a `/`.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.contains('/') {
@@ -123,7 +123,7 @@ impl Source {
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for FileOrCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => path.display().fmt(f),
@@ -136,8 +136,8 @@ impl fmt::Display for Source {
 pub struct SourceArgs {
     /// A kops cluster, or the path of a file with a / in it: a snapshot by etcdctl, a member/snap/db, or kops's
     /// etcd.backup.gz
-    #[arg(value_parser = Source::parse)]
-    pub source: Source,
+    #[arg(value_parser = FileOrCluster::parse)]
+    pub source: FileOrCluster,
     #[command(flatten)]
     pub moment: Moment,
 }

@@ -86,9 +86,11 @@ impl From<ReadError> for Failure {
         let kind = match error {
             ReadError::Unreadable(_) | ReadError::Unsupported(_) | ReadError::Protokube => ErrorKind::FileError,
             ReadError::DiskFull => ErrorKind::DiskTooSmall,
-            ReadError::Damaged(_) | ReadError::NoKubernetes | ReadError::NoFilesystem | ReadError::NoEtcdData => {
-                ErrorKind::BackupDamaged
-            }
+            ReadError::Damaged(_)
+            | ReadError::NoKubernetes
+            | ReadError::Quarantined
+            | ReadError::NoFilesystem
+            | ReadError::NoEtcdData => ErrorKind::BackupDamaged,
         };
         Self::new(kind, error.to_string())
     }

@@ -23,7 +23,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::OnceCell;
 
-use crate::args::{Format, Moment, Options, ResourceArgs, Source, SourceArgs, wrong_usage};
+use crate::args::{FileOrCluster, Format, Moment, Options, ResourceArgs, SourceArgs, wrong_usage};
 use crate::client::Client;
 use crate::error::Failure;
 use crate::ui::Ui;
@@ -44,7 +44,7 @@ impl State {
         let id = &backup.id;
         let time = with_age(backup.at, Timestamp::now());
         let name = match &backup.source {
-            backup::Source::Replay { log, .. } => {
+            backup::BackupSource::Replay { log, .. } => {
                 format!("{id} and etcd's log in {} (up to {time})", log.id)
             }
             _ => format!("{id} ({time})"),
@@ -124,9 +124,9 @@ impl<'a> Reader<'a> {
     /// `command` is what the person ran, without `--at` and `--backup`.
     pub async fn open(&self, of: &SourceArgs, command: ShellCommand, purpose: Purpose) -> Result<State, Failure> {
         match &of.source {
-            Source::File(path) if of.moment.is_newest() => self.open_file(path).await,
-            Source::File(_) => wrong_usage("--at and --backup need a cluster, not a file"),
-            Source::Cluster(name) => {
+            FileOrCluster::File(path) if of.moment.is_newest() => self.open_file(path).await,
+            FileOrCluster::File(_) => wrong_usage("--at and --backup need a cluster, not a file"),
+            FileOrCluster::Cluster(name) => {
                 self.cluster(name, Offers::one_backup(command, &of.moment)).await?.open(&of.moment, purpose).await
             }
         }

@@ -1,4 +1,4 @@
-"""A comment on a rule names the test that shows its accident, as in "Test: `the_volumes_show_the_state`"."""
+"""A comment on a rule may name the Rust test that shows its accident, as in "Test: `the_volumes_show_the_state`"."""
 
 import re
 
@@ -14,7 +14,7 @@ def test_each_test_that_a_comment_names_exists():
     rust = text_of("cli/**/*.rs", "functions/**/*.rs", "shared/**/*.rs")
     lists = re.findall(r"\bTests?\b[\w ]*:((?:[\s/!,]*`\w+`)+)", rust)
     named = {*re.findall(r"\w+", " ".join(lists))}
-    tests = {*re.findall(r"#\[test\]\s+fn (\w+)", rust), *re.findall(r"def (test_\w+)", text_of("tests/**/*.py"))}
+    tests = {*re.findall(r"#\[test\]\s+fn (\w+)", rust)}
     assert named and not named - tests
 
 

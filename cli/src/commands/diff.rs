@@ -9,7 +9,7 @@ use etcd_backup_kubernetes::selection::{Selection, Survey};
 use etcd_data::ReadError;
 use etcd_data::database::Database;
 
-use crate::args::{Moment, ResourceArgs, Source, wrong_usage};
+use crate::args::{FileOrCluster, Moment, ResourceArgs, wrong_usage};
 use crate::error::{Exit, Failure};
 use crate::reader::{Offers, Purpose, Reader, State};
 use crate::ui::changes::{Details, Extra};
@@ -19,8 +19,8 @@ use crate::ui::changes::{Details, Extra};
                       etcd-backup diff FILE FILE [OPTIONS] [KINDS [NAMES]...]")]
 pub struct Arguments {
     /// A kops cluster, or the paths of two files with a / in them
-    #[arg(value_parser = Source::parse)]
-    source: Source,
+    #[arg(value_parser = FileOrCluster::parse)]
+    source: FileOrCluster,
     #[command(flatten)]
     which: ResourceArgs,
     /// The earlier backup: its id, or a time such as '90m ago'
@@ -66,7 +66,7 @@ pub async fn run(mut arguments: Arguments, reader: &Reader<'_>) -> Result<Exit, 
 async fn open(arguments: &mut Arguments, reader: &Reader<'_>) -> Result<(Selection, State, State), Failure> {
     let which = &mut arguments.which;
     match (&arguments.source, &arguments.from, arguments.to.take()) {
-        (Source::Cluster(name), Some(from), to) => {
+        (FileOrCluster::Cluster(name), Some(from), to) => {
             let selection = which.selection();
             let to = to.unwrap_or_default();
             let command = which
@@ -78,8 +78,8 @@ async fn open(arguments: &mut Arguments, reader: &Reader<'_>) -> Result<(Selecti
             let before = cluster.open(from, Purpose::Look(selection.clone())).await?;
             Ok((selection.clone(), before, cluster.open(&to, Purpose::Look(selection)).await?))
         }
-        (Source::File(earlier), None, None) => {
-            let Some(Ok(Source::File(later))) = which.kinds.as_deref().map(Source::parse) else {
+        (FileOrCluster::File(earlier), None, None) => {
+            let Some(Ok(FileOrCluster::File(later))) = which.kinds.as_deref().map(FileOrCluster::parse) else {
                 wrong_usage("expected the paths of two files, for example ./before.db ./after.db")
             };
             which.kinds = (!which.names.is_empty()).then(|| which.names.remove(0));
@@ -87,11 +87,13 @@ async fn open(arguments: &mut Arguments, reader: &Reader<'_>) -> Result<(Selecti
             let (before, after) = reader.open_files(earlier, &later).await?;
             Ok((selection, before, after))
         }
-        (Source::Cluster(_), None, _) => wrong_usage(
+        (FileOrCluster::Cluster(_), None, _) => wrong_usage(
             "expected a cluster with --from TIME or --from ID, or two paths with a /, for example ./before.db \
              ./after.db",
         ),
-        (Source::File(_), ..) => wrong_usage("--from and --to are for a cluster. To compare files, name two of them"),
+        (FileOrCluster::File(_), ..) => {
+            wrong_usage("--from and --to are for a cluster. To compare files, name two of them")
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use etcd_backup_kubernetes::selection::{Selection, Survey};
 
 use self::objects::Objects;
 use self::report::Report;
-use crate::args::{Format, ObjectArgs, Source, wrong_usage};
+use crate::args::{FileOrCluster, Format, ObjectArgs, wrong_usage};
 use crate::error::{Exit, Failure};
 use crate::reader::{Offers, Purpose, Reader};
 use crate::span::Span;
@@ -35,7 +35,7 @@ pub async fn run(Arguments { objects: arguments, span }: Arguments, reader: &Rea
     let command = arguments.command("undelete");
     let mut survey = Survey::new(selection);
     let (objects, cluster) = match &of.source {
-        Source::Cluster(name) if of.moment.is_newest() => {
+        FileOrCluster::Cluster(name) if of.moment.is_newest() => {
             span.check();
             let offers = Offers::several_backups(span.add_to(command), name, &arguments.which);
             let mut cluster = reader.cluster(name, offers).await?;

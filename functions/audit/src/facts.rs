@@ -14,9 +14,9 @@ use etcd_backup_core::state::VolumeFault;
 use itertools::Itertools;
 use jiff::Timestamp;
 
+use crate::account::Account;
 use crate::facts::cluster::AuditedCluster;
 use crate::model::source::Source::Records;
-use crate::read::account::Account;
 
 fn contradicts(tags: &ResourceTags, cluster: &ClusterName, key: &MemberKey) -> bool {
     tags.owner().is_some_and(|owner| (&owner.0, &owner.1) != (cluster, key))
@@ -119,7 +119,7 @@ impl<'a> Facts<'a> {
     /// Whether a volume is detached, and its member has another one. `volume_duplicated` reports it.
     ///
     /// Nobody may be told to correct its tags, because a node or kops could then take it for the volume in use.
-    /// Tests: `with_a_stack`, `test_the_printed_command_for_a_duplicate`.
+    /// Test: `with_a_stack`.
     pub fn is_detached_duplicate(&self, volume: &Volume) -> bool {
         volume.attachment.is_none()
             && volume.tags.owner().is_some_and(|(name, key)| {
@@ -156,7 +156,6 @@ impl<'a> Facts<'a> {
     /// Whether a new cluster has the name of one that is long gone, and the stack hasn't accepted its data yet.
     ///
     /// Its blank volumes would page as a loss. This ends when a check reads its first backup, or with DLM's daily run.
-    /// Test: `test_a_name_that_is_used_again_after_months_causes_no_alert`.
     pub fn is_name_reused(&self, cluster: &AuditedCluster) -> bool {
         let Some(created_at) = cluster.etcd.created_blank_at() else { return false };
         let Some(last_before) = cluster.backups.iter().find(|backup| backup.at < created_at) else { return false };
@@ -190,7 +189,6 @@ impl<'a> Facts<'a> {
     /// When one of these volumes or the DLM policy was created, or the cluster was restored.
     ///
     /// No backup or check is due before then, or each deployment and each restore would be followed by a false alert.
-    /// Test: `test_planned_changes_cause_no_findings`.
     pub fn last_change(&self, cluster: &AuditedCluster, volumes: impl Iterator<Item = &'a Volume>) -> Timestamp {
         let policy = self.account.policy().map(|policy| policy.created);
         volumes.map(|volume| volume.created).chain(policy).chain(cluster.restored_at()).max().unwrap_or_default()

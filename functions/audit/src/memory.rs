@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use etcd_backup_core::record::Record;
+use etcd_backup_records::alerts_key;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,19 @@ impl Memory {
 
     pub fn of(&self, subject: &Subject) -> &Notes {
         self.stored.get(subject).map_or(&self.initial, |(notes, _)| notes)
+    }
+
+    /// The record to save with these notes. `None` for a cluster whose notes haven't changed.
+    pub fn record_for(&self, subject: &Subject, mut notes: Notes) -> Option<Record<Notes>> {
+        notes.ledger.shorten_to_fit();
+        let version = self.stored.get(subject).map_or_default(|(_, version)| version.clone());
+        let has_news = self.is_converted || subject.is_none() || notes != *self.of(subject);
+        has_news.then(|| Record {
+            key: alerts_key(subject.as_ref()),
+            version,
+            leased_until: None,
+            entries: vec![notes],
+        })
     }
 
     /// The subjects that may have had an incident which their record no longer shows.

@@ -5,6 +5,7 @@ pub mod effect;
 pub mod finding;
 pub mod key;
 pub mod kind;
+pub mod request;
 pub mod source;
 
 use etcd_backup_core::ids::ClusterName;

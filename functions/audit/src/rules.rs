@@ -22,6 +22,7 @@ pub mod missing_evidence;
 pub mod news;
 mod old_data;
 mod policy;
+pub mod reminders;
 mod replica;
 mod restores;
 mod retention;

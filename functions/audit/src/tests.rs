@@ -3,22 +3,27 @@
 //! The text after `@` is the expected result. If it differs, the test shows the actual one.
 
 mod checks;
+mod deadlines;
 mod etcd;
+mod incidents;
+mod ledger;
 mod output;
 mod policy;
 mod records;
 mod retention;
+mod sending;
 mod snapshot_tags;
 mod snapshots;
-mod tracking;
+mod sources;
 mod truth;
 mod volumes;
+mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, Doubtful, Fault, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, BackupMetadata, BackupSource, Doubtful, Fault, Verification};
 use etcd_backup_core::cluster::tags::{
     CLUSTER, CLUSTER_OWNED, DLM_POLICY, DLM_SCHEDULE, ETCD, NAME, OFF, ROLE_MASTER, Tags,
 };
@@ -35,12 +40,17 @@ use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec, 
 use etcd_backup_records::Remembered;
 use insta::assert_snapshot;
 use jiff::SignedDuration;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::model::cause::Cause;
 use super::model::finding::Finding;
 use super::model::kind;
 use super::*;
+use crate::account::Account;
+use crate::facts::Facts;
+use crate::model::request::parse;
+use crate::output::{metrics, text};
+use crate::track::Context;
 
 /// Breaks a healthy cluster.
 type Damage = fn(&mut Account);
@@ -186,7 +196,7 @@ fn plan(at: &str) -> Plan {
         backup: Backup {
             id: BackupId::Snapshot("snap-1".into()),
             at: time(at),
-            source: Source::Volume("vol-main-a".into()),
+            source: BackupSource::Volume("vol-main-a".into()),
             member: None,
             is_pending: false,
         },
@@ -225,6 +235,8 @@ fn audit(account: &Account, now: &str) -> Audit {
 fn audit_in(context: &Context) -> Audit {
     let audit = text::with_screen(Audit::new(context, &rules::run(context)), context, "123456789012");
     truth::assert_consistent(&audit);
+    // Only earlier audits could have told of a gap, or excused it.
+    assert!(!audit.text.starts_with("OK") || audit.clusters.iter().all(|cluster| cluster.daily.missing.is_empty()));
     audit
 }
 

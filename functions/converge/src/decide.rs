@@ -3,7 +3,7 @@
 //! Consent is needed to adopt resources, to shorten a retention, to let snapshots leave the account or the Region, and
 //! to change the limits of a role that others may use. It is the event `apply` with the id of the present plan.
 //!
-//! `shared/aws/src/dlm/consent.rs` says what shortens a retention, because the audit reports that, too.
+//! [`etcd_backup_core::dlm`] says what shortens a retention, because the audit reports that, too.
 
 use etcd_backup_aws::dlm;
 use etcd_backup_core::advice::advice;

@@ -6,7 +6,7 @@ use etcd_backup_aws::sns::{Alert, Matter, MessageType};
 use etcd_backup_aws::{dlm, locks};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, Doubtful, Selector, Source};
+use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, BackupSource, Doubtful, Selector};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::cluster::tags::RESTORE_MEMBER;
 use etcd_backup_core::dlm::SCHEDULE_NAME;
@@ -303,7 +303,7 @@ fn began_anew_at(catalog: &Catalog) -> Option<Timestamp> {
 /// The newest good snapshots of two present volumes, if they are from after `since` and have different clusters.
 fn disagreeing_members(catalog: &Catalog, since: Option<Timestamp>) -> Option<(String, String)> {
     let etcd = Cluster::find(&catalog.cluster, &catalog.volumes, []);
-    let present = etcd.volumes_of_main().map(|volume| Source::Volume(volume.id.clone())).collect_vec();
+    let present = etcd.volumes_of_main().map(|volume| BackupSource::Volume(volume.id.clone())).collect_vec();
     let snapshots = catalog.backups.good().filter(|(one, _)| present.contains(&one.source) && Some(one.at) >= since);
     let newest = snapshots.unique_by(|(one, _)| &one.source).collect_vec();
     let mut pairs = newest.iter().cartesian_product(&newest);
@@ -354,7 +354,7 @@ async fn how_long_it_stays(context: Context<'_>, catalog: &Catalog<'_>, last: &B
     let lock = locked.map(|(until, Backup { id, at, .. })| {
         format!(" The snapshot {id} from {} is locked until {}.", utc(*at), utc(until))
     });
-    let has_volume = |one: &Backup| catalog.volumes.iter().any(|it| one.source == Source::Volume(it.id.clone()));
+    let has_volume = |one: &Backup| catalog.volumes.iter().any(|it| one.source == BackupSource::Volume(it.id.clone()));
     let until = match earlier.all.iter().find(|one| one.id.snapshot().is_some()) {
         None => "only as long as kops keeps its backups".to_owned(),
         // DLM only deletes the snapshots of volumes that exist.

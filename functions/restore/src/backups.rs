@@ -6,7 +6,9 @@ use std::mem;
 use etcd_backup_aws::{control_plane, ec2};
 use etcd_backup_backups::Catalog;
 use etcd_backup_core::advice::advice;
-use etcd_backup_core::backup::{Backup, Backups, SetAside, Source, TAKEN_TOGETHER, Verification, state_store_note};
+use etcd_backup_core::backup::{
+    Backup, BackupSource, Backups, SetAside, TAKEN_TOGETHER, Verification, state_store_note,
+};
 use etcd_backup_core::cluster::tags::{ETCD, INSTANCE_GROUP, Tags};
 use etcd_backup_core::cluster::{Volume, VolumeState, by_member, clusters, has_etcd_tag};
 use etcd_backup_core::error::AwsError;
@@ -166,7 +168,7 @@ fn lines(backups: &Backups, locks: &Locks, all: bool) -> String {
         let named = if all { run.clone() } else { worth_naming(run, backups, locks) };
         hidden -= named.len();
         let mut time = run[0].at.strftime("%F %R").to_string();
-        let mut kind = if run[0].source == Source::StateStore { "kops" } else { "EBS" };
+        let mut kind = if run[0].source == BackupSource::StateStore { "kops" } else { "EBS" };
         let mut others = if run.len() > named.len() { format!(" +{}", run.len() - named.len()) } else { String::new() };
         for backup in named {
             let mut id = format!("{}{}", backup.id, mem::take(&mut others));
@@ -199,7 +201,7 @@ fn worth_naming<'a>(run: &Run<'a>, backups: &Backups, locks: &Locks) -> Run<'a> 
 fn overview<'a>(runs: &'a [Run<'a>], backups: &Backups, locks: &Locks) -> Vec<&'a Run<'a>> {
     let indexes = || 0..runs.len();
     let first = |index: usize| runs[index][0];
-    let is_by_kops = |index: usize| first(index).source == Source::StateStore;
+    let is_by_kops = |index: usize| first(index).source == BackupSource::StateStore;
     let is_ordinary = |index: usize| runs[index].iter().all(|backup| is_ordinary(backup, backups));
     let mut shown = BTreeSet::from_iter(indexes().filter(|&index| index < NEWEST_LINES || !is_ordinary(index)));
     shown.extend(indexes().filter(|&index| runs[index].iter().any(|backup| locked_until(backup, locks).is_some())));

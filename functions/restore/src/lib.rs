@@ -23,6 +23,7 @@ mod others;
 mod plan;
 mod report;
 mod schedule;
+mod stale;
 mod tags;
 mod watch;
 
@@ -235,7 +236,6 @@ async fn restore_if_lost(context: Context<'_>, event: &Event) -> Result<Status, 
         let snapshots = context.with_retry(|| ec2::cluster_snapshots(context.aws, &event.cluster)).await?;
         if plan::may_copy_unasked(&Cluster::find(&event.cluster, &[], &snapshots), &record) {
             // This reads the record again, because the same event may have begun a restore during the refused plan.
-            // Test: `test_a_repeated_event_copies_once`.
             return Box::pin(restore_if_lost(context, &Event { copy: true, ..event.clone() })).await;
         }
     }

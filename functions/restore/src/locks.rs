@@ -49,7 +49,7 @@ pub async fn lock(
     };
     let aws = context.aws;
     let policies = dlm::policies(aws).await?;
-    // Nobody has agreed to locks before converge manages the policy. Test: `test_when_nothing_is_locked`.
+    // Nobody has agreed to locks before converge manages the policy.
     let Some(policy) = policies.ours.first().filter(|policy| policy.is_adopted()) else {
         return Ok(Locked::Done);
     };
@@ -83,7 +83,6 @@ pub async fn lock(
         let long_lock = |snapshot| Locked::Long(LongLock { snapshot, at: Timestamp::now() });
         let (step, has_lock_for_outage) = (lockable.next_step(), lockable.has_lock_for_outage(runs.last_snapshot_at));
         // A person may have locked the snapshot since the listing, and our lock could shorten theirs.
-        // Test: `test_a_lock_that_a_person_sets_meanwhile_stays`.
         if let LockStep::DailyLock { snapshot, .. } | LockStep::LongLock { snapshot, .. } = &step
             && known.refresh(aws, snapshot).await?
         {
@@ -136,7 +135,6 @@ async fn set_lock(
 ) -> Result<(), AwsError> {
     let answer = locks::lock(aws, snapshot, mode, days).await;
     // If an answer was lost, the SDK has repeated the call. A lock in the mode `compliance` may refuse that.
-    // Test: `test_a_lost_answer_is_no_failure`.
     if !known.refresh(aws, snapshot).await.unwrap_or(false) {
         answer?;
     }

@@ -2,11 +2,15 @@
 //!
 //! A plan checks this, and a restore checks it again before it changes the cluster.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeSet;
 
 use etcd_backup_aws::control_plane;
 use etcd_backup_core::cluster::tags::{Membership, Tags, is_known_to_role};
-use etcd_backup_core::cluster::{Volume, WrongTags, has_etcd_tag};
+use etcd_backup_core::cluster::{ControlPlaneGroup, Volume, WrongTags, has_etcd_tag};
+use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{InstanceId, VolumeId};
 use etcd_backup_core::restore::{Duplicate, Obstacle, Plan, Problem, Warning};
@@ -32,30 +36,54 @@ pub async fn check_control_plane(
     let Context { aws, settings, .. } = context;
     check_attachments(inventory, is_own)?;
     let groups = inventory.groups_for(plan.members.keys());
-    let images = join_all(groups.iter().map(|group| control_plane::missing_image(aws, group)));
-    let (protected, images) = tokio::join!(control_plane::protected(aws, &inventory.control_plane_nodes), images);
-    let mut found = obstacles(plan, inventory, &protected?);
-    // Without a stack, the person's own permissions count.
-    if !settings.is_local() {
-        let old = plan.old_volumes().filter_map(|id| inventory.volume(id));
-        for volume in old.filter(|volume| !volume.tags.keys().any(|key| is_known_to_role(key))) {
-            let added = tags::of_old_volume(plan.cluster());
-            let in_the_way = tags::in_the_way(&volume.tags, &added, settings).into_iter().map(str::to_owned).collect();
-            found.push(Obstacle::OutOfReach(volume.id.clone(), added, in_the_way));
-        }
+    let image = async |group: &ControlPlaneGroup| (group.name.clone(), control_plane::missing_image(aws, group).await);
+    let protected = control_plane::protected(aws, &inventory.control_plane_nodes);
+    let (protected, missing_images) = tokio::join!(protected, join_all(groups.iter().map(image)));
+    let warning = check_replacement(plan, inventory, &Details { protected: protected?, missing_images }, settings)?;
+    let ids: BTreeSet<InstanceId> = inventory.control_plane_nodes.keys().cloned().collect();
+    if !ids.is_empty() && !control_plane::may_terminate(aws, &ids).await? {
+        return Err(Problem::ControlPlane([Obstacle::Forbidden].into_iter().collect()));
     }
+    Ok(warning)
+}
+
+/// What the inventory lacks about the control plane.
+#[derive(Default)]
+struct Details {
+    /// The nodes that can't be terminated.
+    protected: BTreeSet<InstanceId>,
+    /// For each autoscaling group, its image if that is gone.
+    missing_images: Vec<(String, Result<Option<String>, AwsError>)>,
+}
+
+/// Fails with all obstacles. Returns a warning if an image could not be looked up.
+fn check_replacement(
+    plan: &Plan,
+    inventory: &Inventory,
+    details: &Details,
+    settings: &Settings,
+) -> Result<Option<Warning>, Problem> {
+    let mut found = of_groups(plan, inventory, &details.protected);
+    found.extend(out_of_reach(plan, inventory, settings));
     let mut warning = None;
-    for (group, image) in groups.iter().zip(images) {
+    for (group, image) in details.missing_images.iter().cloned() {
         match image {
-            Ok(missing) => found.extend(missing.map(|image| Obstacle::ImageMissing(group.name.clone(), image))),
+            Ok(missing) => found.extend(missing.map(|image| Obstacle::ImageMissing(group, image))),
             Err(error) => warning = Some(Warning::ImageUnchecked(error)),
         }
     }
-    let ids: BTreeSet<InstanceId> = inventory.control_plane_nodes.keys().cloned().collect();
-    if found.is_empty() && !ids.is_empty() && !control_plane::may_terminate(aws, &ids).await? {
-        found.push(Obstacle::Forbidden);
-    }
     if found.is_empty() { Ok(warning) } else { Err(Problem::ControlPlane(found.into_iter().collect())) }
+}
+
+/// The old volumes that the function's role may not touch. Without a stack, the person's own permissions count.
+fn out_of_reach(plan: &Plan, inventory: &Inventory, settings: &Settings) -> Vec<Obstacle> {
+    let old = plan.old_volumes().filter_map(|id| inventory.volume(id)).filter(|_| !settings.is_local());
+    let obstacle = |volume: &Volume| {
+        let added = tags::of_old_volume(plan.cluster());
+        let in_the_way = tags::in_the_way(&volume.tags, &added, settings).into_iter().map(str::to_owned).collect();
+        Obstacle::OutOfReach(volume.id.clone(), added, in_the_way)
+    };
+    old.filter(|volume| !volume.tags.keys().any(|key| is_known_to_role(key))).map(obstacle).collect()
 }
 
 /// Checks that control-plane nodes find no other volumes for the restored etcd clusters than those that the restore
@@ -114,7 +142,7 @@ fn check_attachments(inventory: &Inventory, is_own: impl Fn(&VolumeId) -> bool) 
 /// Finds everything that would keep autoscaling groups from replacing the control-plane nodes.
 ///
 /// `protected` control-plane nodes can't be terminated.
-fn obstacles(plan: &Plan, inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<Obstacle> {
+fn of_groups(plan: &Plan, inventory: &Inventory, protected: &BTreeSet<InstanceId>) -> Vec<Obstacle> {
     let groups = &inventory.groups;
     let mut obstacles = Vec::new();
     let has_any_group = groups.iter().any(|group| group.runs_etcd);

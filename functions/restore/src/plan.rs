@@ -40,7 +40,6 @@ use crate::{keysets, obstacles};
 const STATE_STORE_AWAITED: SignedDuration = SignedDuration::from_mins(1);
 /// One download that gets no answer outlasts that minute, so a restore waits this long for such a spec. A check and a
 /// drill don't, because a daily run has no time for it.
-/// Test: `test_a_daily_run_ends_its_drill_if_downloads_get_no_answer`.
 const SPEC_AWAITED: SignedDuration = SignedDuration::from_mins(5);
 
 /// Makes a plan, and keeps it in the record of plans, so that somebody can apply it.
@@ -196,7 +195,6 @@ async fn check_listing(catalog: &mut Catalog<'_>, awaits_download: bool, awaits_
         return Err(error.into());
     }
     // This includes kops's spec, which has the type of the volumes and the place of the backups.
-    // Test: `test_the_event_waits_for_the_spec`.
     if awaits_download && let Some(error) = catalog.state_store.errors().find(|error| error.is_transient) {
         return Err(error.clone().into());
     }

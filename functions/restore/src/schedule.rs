@@ -134,7 +134,7 @@ async fn work_on(
             Work::Attempt(job) => attempt(job, cluster, jobs).await,
             Work::FollowDrill => resume(context, &cluster.records.drills, jobs.take_backup()).await,
             Work::LookForBackup => {
-                let store = state_store::read(context.aws, context.settings, &cluster.name).await;
+                let store = state_store::list(context.aws, context.settings, &cluster.name).await;
                 let newest = store.backup_store(&MAIN.into()).and_then(|main| main.newest_backup(Timestamp::now()));
                 cluster.newest_backup_at = newest.map(|backup| backup.at);
             }

@@ -60,7 +60,6 @@ pub fn of_member(
     set(&mut tags, tags::ROLE_MASTER, "1");
     set(&mut tags, tags::ROLE_CONTROL_PLANE, "1");
     // With another value of a role tag, no node would find the volume.
-    // Test: `test_a_target_tag_never_overwrites_a_tag_by_which_nodes_find_a_volume`.
     if !settings.targets(&tags)
         && let Some((key, value)) = settings.neutral_target_tags().find(|(key, _)| !tags::is_needed_by_kops(key))
     {
@@ -143,7 +142,6 @@ fn unused(restore: &Restore) -> Tags {
 ///
 /// It gets the optional tags that the new volume takes from the old one, because an organization may demand them. Nodes
 /// need at least three other tags on a volume, so ours fit within [`TAGS_MAX`].
-/// Test: `test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands`.
 pub fn of_rollback(key: &MemberKey, restore: &Restore, settings: &Settings) -> Tags {
     let new = restore.plan.members[key].new.as_ref();
     let mut tags = new.map_or_default(|new| new.tags.clone());

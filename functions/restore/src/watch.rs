@@ -3,16 +3,15 @@
 //! A check reads the newest backup of each member. That is only repeated if this one read has a surprise.
 
 use etcd_backup_backups::{Catalog, eligible};
-use etcd_backup_core::backup::{Backup, BackupError, Backups, Source};
+use etcd_backup_core::backup::{Backup, BackupSource, Backups};
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::{Check, Problem};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::context::Context;
+use crate::stale::{REPEATED_AFTER, Sign, is_stale};
 
-/// The time to wait after a read that has shown nothing.
-const REPEATED_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// S3 charges nothing for the bytes, so kops's backup is read unless a snapshot is this much newer.
 const KOPS_PREFERRED_WITHIN: SignedDuration = SignedDuration::from_mins(20);
 /// The schedule runs once a minute, and must not miss the backup of the full hour.
@@ -83,14 +82,9 @@ async fn attempt(
     }
     catalog.read_replacements().await;
     let backups = completed(&catalog.backups);
-    let needs_check = check.is_none_or(|check| {
-        let unseen = newest.as_ref().filter(|newest| was_unread || newest.at > check.began_at);
-        has_failed
-            || may_be_solved(check, &backups, now)
-            || first
-                .is_some_and(|first| backups.disagreeing_sources() != Ok(None) || is_surprise(check, &backups, &first))
-            || unseen.is_some_and(|newest| is_surprise(check, &backups, newest))
-    });
+    let unseen = newest.as_ref().filter(|newest| was_unread || check.is_some_and(|check| newest.at > check.began_at));
+    let sign = Sign::Read { backups: &backups, newest: unseen, first_snapshot: first.as_ref() };
+    let needs_check = has_failed || check.is_none_or(|check| is_stale(check, sign, now));
     let data = newest.as_ref().and_then(|newest| backups.metadata(newest));
     let members = data.map(|data| data.listed_members(catalog.volumes.iter()));
     let again_at = newest.map(|newest| {
@@ -113,7 +107,7 @@ fn completed(backups: &Backups) -> Backups {
 }
 
 fn is_of_kops(backup: &Backup) -> bool {
-    backup.source == Source::StateStore
+    backup.source == BackupSource::StateStore
 }
 
 /// The pause between paid reads only counts if there is nothing else to read.
@@ -139,48 +133,7 @@ fn choose(backups: &Backups, now: Timestamp) -> Option<&Backup> {
 /// The newest snapshot of the present volumes, if the check has passed although none of them was read.
 fn first_snapshot<'a>(check: Option<&Check>, backups: &'a Backups, volumes: &[Volume]) -> Option<&'a Backup> {
     check?.outcome.as_ref().ok().filter(|plan| plan.bad_backups.is_empty())?;
-    let is_present = |one: &&Backup| volumes.iter().any(|volume| one.source == Source::Volume(volume.id.clone()));
+    let is_present = |one: &&Backup| volumes.iter().any(|volume| one.source == BackupSource::Volume(volume.id.clone()));
     let mut snapshots = backups.all.iter().filter(is_present);
     snapshots.clone().all(|snapshot| backups.is_unread(snapshot)).then(|| snapshots.next())?
-}
-
-/// Whether a refusal for the backups may have ended, although the newest backup doesn't show that.
-fn may_be_solved(check: &Check, backups: &Backups, now: Timestamp) -> bool {
-    now >= check.began_at + REPEATED_AFTER
-        && match &check.outcome {
-            // The alert must not offer a backup that has expired.
-            Err(Problem::Backup(BackupError::Doubtful(loss))) => {
-                backups.all.is_empty() || loss.earlier.as_ref().is_some_and(|earlier| !backups.all.contains(earlier))
-            }
-            Err(Problem::Backup(_)) => true,
-            Ok(plan) => backups.good().next().is_none() || !plan.bad_backups.is_empty() && backups.has_unreadable(),
-            Err(_) => false,
-        }
-}
-
-/// Whether a backup that the check hasn't seen may change its outcome.
-fn is_surprise(check: &Check, backups: &Backups, newest: &Backup) -> bool {
-    let data = backups.metadata(newest);
-    match &check.outcome {
-        // A loss may last for weeks.
-        Err(Problem::Backup(BackupError::Doubtful(loss))) => data.is_some_and(|data| {
-            let is_third_cluster = backups.metadata(&loss.backup).is_some_and(|lost| data.is_other_cluster(lost));
-            is_third_cluster || !backups.is_doubtful(newest)
-        }),
-        Err(Problem::Backup(_)) => data.is_some(),
-        outcome => data.is_none_or(|data| {
-            let plan = outcome.as_ref().ok();
-            let alarm = plan.and_then(|plan| plan.metadata()?.alarm());
-            let was_bad = plan.is_some_and(|plan| plan.bad_backups.backups().any(|bad| bad.source == newest.source));
-            // Without a UID, only data of the same etcd shows the next loss for certain.
-            let accepted = backups.accepted_cluster().and_then(|accepted| accepted.data.as_ref());
-            let is_new_etcd = accepted.is_some_and(|own| !data.can_compare_uid(own) && !data.is_same_etcd(own));
-            backups.is_doubtful(newest)
-                || is_new_etcd
-                || data.fault.is_some()
-                || data.is_stale(newest.at)
-                || data.alarm() != alarm
-                || was_bad
-        }),
-    }
 }

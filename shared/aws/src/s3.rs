@@ -30,7 +30,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a listing shows of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedFile {
     /// Whether it is in a storage class from which nobody can read it before it is restored.
     pub is_archived: bool,
     pub written_at: Option<Timestamp>,
@@ -43,7 +43,7 @@ pub struct Listed {
 /// # Errors
 ///
 /// The message names the bucket. The code is `NoSuchBucket` if it doesn't exist.
-pub async fn list(aws: &Aws, location: &S3Prefix, beginning: &str) -> Result<BTreeMap<String, Listed>, AwsError> {
+pub async fn list(aws: &Aws, location: &S3Prefix, beginning: &str) -> Result<BTreeMap<String, ListedFile>, AwsError> {
     let mut files = BTreeMap::new();
     let mut token = None;
     loop {
@@ -57,7 +57,7 @@ pub async fn list(aws: &Aws, location: &S3Prefix, beginning: &str) -> Result<BTr
                 matches!(object.storage_class(), Some(ObjectStorageClass::Glacier | ObjectStorageClass::DeepArchive));
             let written_at = object.last_modified().and_then(timestamp);
             let etag = object.e_tag().unwrap_or_default().trim_matches('"').into();
-            Some((path, Listed { is_archived, written_at, size_bytes: object.size(), etag }))
+            Some((path, ListedFile { is_archived, written_at, size_bytes: object.size(), etag }))
         }));
         if next.is_none() {
             return Ok(files);
@@ -151,7 +151,7 @@ async fn receive<T>(
     let get = client(aws, location).get_object().bucket(&location.bucket).key(format!("{}{file}", location.prefix));
     let attempt = || async {
         // With the SDK's retries inside ours, Lambda would end the function before a plan turns to the snapshots. The
-        // body may take any time. Test: `test_the_event_returns_a_plan_if_downloads_get_no_answer`.
+        // body may take any time.
         let answer = timeout(ATTEMPT_TIMEOUT, get.clone().send()).await;
         let answer = answer.map_err(|_| AwsError::transient(GET, "no answer in time"))?;
         let mut body = answer.map_err(aws_error(GET))?.body;

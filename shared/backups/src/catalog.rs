@@ -5,7 +5,7 @@ use std::{env, io, iter};
 
 use etcd_backup_aws::{Aws, control_plane, ec2};
 use etcd_backup_core::backup::{
-    Backup, BackupError, BackupMetadata, Backups, Next, NoReplay, Reason, SmallDisk, Source, Verification,
+    Backup, BackupError, BackupMetadata, BackupSource, Backups, Next, NoReplay, Reason, SmallDisk, Verification,
 };
 use etcd_backup_core::cluster::tags::{RESTORE, RESTORE_MEMBER};
 use etcd_backup_core::cluster::{Cluster, Snapshot, Volume, VolumeState, by_member};
@@ -190,7 +190,7 @@ impl<'a> Catalog<'a> {
             self.read(backup.base()).await?;
         }
         let base = self.kept.take();
-        let (Source::Replay { log, revision, .. }, Some(opened)) = (&backup.source, &base) else {
+        let (BackupSource::Replay { log, revision, .. }, Some(opened)) = (&backup.source, &base) else {
             return Ok(base);
         };
         match Replay::read(self.aws, opened, log).await {
@@ -232,7 +232,7 @@ impl<'a> Catalog<'a> {
 
     /// The snapshots whose write-ahead logs (WAL) may have this time, the earliest first.
     pub(crate) fn logs_after(&self, time: Timestamp) -> Vec<&Backup> {
-        let is_log = |one: &&Backup| one.at >= time && matches!(one.source, Source::Volume(_));
+        let is_log = |one: &&Backup| one.at >= time && matches!(one.source, BackupSource::Volume(_));
         let logs = self.backups.all.iter().chain(&self.rollbacks).filter(is_log);
         logs.sorted_by_key(|log| (log.at, &log.id)).dedup().collect()
     }
@@ -354,10 +354,10 @@ impl<'a> Catalog<'a> {
                 return Err(self.too_small(None));
             }
             Err(OpenError::Data(error)) => return Err(self.disk_error(error)),
-            Err(OpenError::Aws(error)) if error.is_transient && backup.source == Source::StateStore => {
+            Err(OpenError::Aws(error)) if error.is_transient && backup.source == BackupSource::StateStore => {
                 // If S3 is down, there are still the snapshots.
                 let all = &mut self.backups.all;
-                all.retain(|other| other.source != Source::StateStore || other.id == backup.id);
+                all.retain(|other| other.source != BackupSource::StateStore || other.id == backup.id);
                 Verification::Unreadable(Reason::Other(self.state_store.failure.insert(error).to_string()))
             }
             Err(OpenError::Aws(error)) if error.is_transient => return Err(error.into()),
@@ -463,7 +463,7 @@ impl<'a> Catalog<'a> {
 fn worth_remembering(backups: &Backups, now: Timestamp) -> impl Iterator<Item = &BackupId> {
     let mut days = BTreeSet::new();
     let is_needed = move |backup: &&Backup| match backups.metadata(backup) {
-        Some(data) if backup.source == Source::StateStore && backup.at + SignedDuration::from_hours(24) < now => {
+        Some(data) if backup.source == BackupSource::StateStore && backup.at + SignedDuration::from_hours(24) < now => {
             days.insert((backup.at.as_second() / 86_400, &data.member_ids, &data.kubernetes_id))
         }
         _ => true,

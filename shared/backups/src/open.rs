@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcd_backup_aws::{Aws, s3};
-use etcd_backup_core::backup::{Backup, BackupMetadata, Fault, Source};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, Fault};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::ids::{BackupId, SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, BackupStore, minor_version, version};
@@ -81,8 +81,13 @@ pub(crate) async fn kops_backup(aws: &Aws, store: &BackupStore, backup: Backup) 
 /// Opens a person's file. Its modification time is only used if the data has no timestamp, because copying changes it.
 pub(crate) fn local_file(path: &str) -> Result<OpenBackup, ReadError> {
     let now = Timestamp::now();
-    let backup =
-        Backup { id: BackupId::File(path.into()), at: now, source: Source::File, member: None, is_pending: false };
+    let backup = Backup {
+        id: BackupId::File(path.into()),
+        at: now,
+        source: BackupSource::File,
+        member: None,
+        is_pending: false,
+    };
     let path = Path::new(path);
     let copied = file::copy(path)?;
     let mut opened = examine(backup, copied.file, copied.sha256, VolumeInfo::default())?;

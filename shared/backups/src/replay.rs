@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use etcd_backup_aws::Aws;
-use etcd_backup_core::backup::{Backup, NoReplay, Source};
+use etcd_backup_core::backup::{Backup, BackupSource, NoReplay};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::ids::BackupId;
@@ -131,7 +131,7 @@ impl Replay {
         Backup {
             id: base.id.clone(),
             at: self.clock.time_of(revision),
-            source: Source::Replay { base, log, revision },
+            source: BackupSource::Replay { base, log, revision },
             member: None,
             is_pending: false,
         }

@@ -194,7 +194,6 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
 /// Whether each member's newest snapshot is protokube's, and nothing suggests an upgrade to etcd-manager since.
 ///
 /// An upgraded cluster still has such snapshots, and a copy of them would lose all later changes.
-/// Test: `test_a_cluster_that_may_have_etcd_manager_is_refused_and_critical`.
 fn is_run_by_protokube(backups: &Backups, store: &StateStore) -> bool {
     let of_protokube = Verification::Unreadable(Reason::Protokube);
     let newest = backups.all.iter().filter(|one| !one.is_pending).unique_by(|one| &one.member).collect_vec();

@@ -30,7 +30,24 @@ const JSON_BYTES_MAX: usize = 64 << 10;
 ///
 /// This never fails, because a restore from a snapshot doesn't need them. The result says what could not be read.
 pub async fn read(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> StateStore {
-    let results = join_all(settings.state_stores.iter().map(|store| read_one(aws, settings, store, cluster))).await;
+    read_all(aws, settings, cluster, Expirations::Read).await
+}
+
+/// Like [`read`], for a caller that doesn't report the lifecycle rules that will delete control files.
+pub async fn list(aws: &Aws, settings: &Settings, cluster: &ClusterName) -> StateStore {
+    read_all(aws, settings, cluster, Expirations::Unread).await
+}
+
+/// They cost a call for each control file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expirations {
+    Read,
+    Unread,
+}
+
+async fn read_all(aws: &Aws, settings: &Settings, cluster: &ClusterName, expirations: Expirations) -> StateStore {
+    let read = |store| read_one(aws, settings, store, cluster, expirations);
+    let results = join_all(settings.state_stores.iter().map(read)).await;
     let (read, failures): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
     let (found, empty): (Vec<_>, Vec<_>) = read.into_iter().partition(|one| !one.found_in.is_empty());
     let found_in = found.iter().flat_map(|one| one.found_in.clone()).collect();
@@ -57,7 +74,7 @@ pub async fn of_nodes(aws: &Aws, mut store: StateStore) -> StateStore {
             store.backup_stores.push(read);
             continue;
         };
-        match read_backup_store(aws, &read.cluster, spec, read.etcd_cluster, named.clone()).await {
+        match read_backup_store(aws, &read.cluster, spec, read.etcd_cluster, named.clone(), Expirations::Read).await {
             Ok((original, archived)) => {
                 store.backup_stores.push(original);
                 store.archived = store.archived.items.into_iter().chain(archived).collect();
@@ -73,6 +90,7 @@ async fn read_one(
     settings: &Settings,
     store: &S3Prefix,
     cluster: &ClusterName,
+    expirations: Expirations,
 ) -> Result<StateStore, AwsError> {
     let home = store.join(cluster.as_str());
     let mut warnings = Vec::new();
@@ -103,7 +121,7 @@ async fn read_one(
     };
     let (locations, elsewhere) = locations(aws, &home, spec.as_ref(), settings).await?;
     warnings.extend(elsewhere);
-    let read = |(name, location)| read_backup_store(aws, cluster, spec.as_ref(), name, location);
+    let read = |(name, location)| read_backup_store(aws, cluster, spec.as_ref(), name, location, expirations);
     let results = join_all(locations.clone().into_iter().map(read)).await;
     let mut backup_stores = Vec::new();
     for ((name, location), result) in locations.into_iter().zip(results) {
@@ -152,11 +170,11 @@ enum EncryptionConfig {
     Unknown,
     Unused,
     /// With the file, if it exists.
-    Needed(BTreeMap<String, s3::Listed>),
+    Needed(BTreeMap<String, s3::ListedFile>),
 }
 
 /// `private` are the keys below `pki/private/`.
-fn listed_keys(private: &BTreeMap<String, s3::Listed>, encryption_config: EncryptionConfig) -> ListedKeys {
+fn listed_keys(private: &BTreeMap<String, s3::ListedFile>, encryption_config: EncryptionConfig) -> ListedKeys {
     let (needs_encryption_config, mut keysets) = match encryption_config {
         EncryptionConfig::Unknown => (None, BTreeMap::new()),
         EncryptionConfig::Unused => (Some(false), BTreeMap::new()),
@@ -225,7 +243,7 @@ async fn read_spec(aws: &Aws, home: &S3Prefix) -> Result<Option<(Spec, Option<Ti
 /// Those of the needed files in a folder that nobody can read before S3 has restored them.
 fn archived_in(
     folder: &S3Prefix,
-    files: &BTreeMap<String, s3::Listed>,
+    files: &BTreeMap<String, s3::ListedFile>,
     is_needed: impl Fn(&str) -> bool,
 ) -> Vec<(S3Prefix, String)> {
     files
@@ -242,12 +260,14 @@ async fn read_backup_store(
     spec: Option<&Spec>,
     etcd_cluster: EtcdClusterName,
     location: S3Prefix,
+    expirations: Expirations,
 ) -> Result<(BackupStore, Vec<(S3Prefix, String)>), AwsError> {
     let listed = s3::list(aws, &location, "").await?;
     let archived = archived_in(&location, &listed, |file| [CREATED, SPEC].contains(&file));
     let created_at = listed.get(CREATED).and_then(|file| file.written_at);
     let files = BTreeSet::from_iter(listed.keys().cloned());
-    let control_files = Vec::from_iter([CREATED, SPEC].into_iter().filter(|file| files.contains(*file)));
+    let is_asked = |file: &&str| expirations == Expirations::Read && files.contains(*file);
+    let control_files = Vec::from_iter([CREATED, SPEC].into_iter().filter(is_asked));
     let headers = try_join_all(control_files.iter().map(|file| s3::expiration(aws, &location, file))).await?;
     let expirations =
         control_files.into_iter().zip(headers).filter_map(|(file, it)| Some((file.into(), it?))).collect();

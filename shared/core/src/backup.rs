@@ -51,7 +51,7 @@ pub struct Backup {
     /// The id by which people name it.
     pub id: BackupId,
     pub at: Timestamp,
-    pub source: Source,
+    pub source: BackupSource,
     /// The member that the tags of a snapshot name, for example `a`.
     pub member: Option<SmolStr>,
     /// Whether EC2 is still writing it.
@@ -67,20 +67,20 @@ impl Backup {
         Self {
             id: BackupId::Snapshot(snapshot.id.clone()),
             at: snapshot.started,
-            source: Source::Volume(snapshot.volume_id.clone()),
+            source: BackupSource::Volume(snapshot.volume_id.clone()),
             member,
             is_pending: snapshot.state == SnapshotState::Pending,
         }
     }
 
     pub fn of_kops(KopsBackup { id, at }: KopsBackup) -> Self {
-        Self { id, at, source: Source::StateStore, member: None, is_pending: false }
+        Self { id, at, source: BackupSource::StateStore, member: None, is_pending: false }
     }
 
     /// The backup that has to be read first: the base of a replay, or else this one.
     pub fn base(&self) -> &Self {
         match &self.source {
-            Source::Replay { base, .. } => base,
+            BackupSource::Replay { base, .. } => base,
             _ => self,
         }
     }
@@ -122,7 +122,7 @@ impl Backup {
 
 /// Where a backup is.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Source {
+pub enum BackupSource {
     /// It is a snapshot of this volume, which may no longer exist.
     Volume(VolumeId),
     /// kops has written it to its state store.
@@ -140,7 +140,7 @@ pub enum Source {
     },
 }
 
-impl Source {
+impl BackupSource {
     /// The kind of backup, as responses name it.
     pub fn kind(&self) -> &'static str {
         match self {

@@ -16,7 +16,7 @@ use itertools::Itertools;
 use jiff::{SignedDuration, Timestamp};
 
 pub use self::replacements::unread_replacements;
-use crate::backup::{Backup, Backups, Source, TAKEN_TOGETHER, Unusable, Verification};
+use crate::backup::{Backup, BackupSource, Backups, TAKEN_TOGETHER, Unusable, Verification};
 use crate::cluster::tags::{REPLACED_BY, RESTORE, UNUSED, is_of_pod, owner};
 use crate::cluster::{Cluster, ControlPlaneNode, Volume, VolumeState, by_member, has_etcd_tag, is_quorum};
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MAIN, MemberKey, VolumeId};
@@ -195,10 +195,9 @@ impl Health {
     /// Whether most members are known to have data. [`Self::needs_restore`] also counts those that probably have.
     ///
     /// Otherwise one lost member would look harmless although a second one is damaged.
-    /// Test: `test_a_member_with_damaged_data_does_not_count_for_the_quorum`.
     pub fn has_proven_quorum(&self, etcd_cluster: &EtcdClusterName) -> bool {
         let is_damaged = |member: &Member| {
-            let own = member.volume.clone().map(Source::Volume);
+            let own = member.volume.clone().map(BackupSource::Volume);
             self.bad_backups
                 .iter()
                 .any(|(one, found)| Some(&one.source) == own.as_ref() && matches!(found, Verification::Damaged(_)))
@@ -236,7 +235,6 @@ fn are_quorum(members: &[Member], condition: impl Fn(&Member) -> bool) -> bool {
 ///
 /// A restore removes the tag `UNUSED` just before it touches the cluster. To start etcd, it removes `RESTORE`, and then
 /// adds the etcd tag. If it dies in between, only these tags show that the cluster is down because of a restore.
-/// Test: `test_a_restore_that_has_ended_between_the_volumes_is_unfinished`.
 pub fn awaits_etcd_tag(volume: &Volume) -> bool {
     let tags = &volume.tags;
     if tags.contains_key(RESTORE) {
@@ -344,8 +342,6 @@ impl<'a> Observation<'a> {
 
     /// Takes the vote from the members that etcd has removed. Those that it has never listed may have joined since, so
     /// they only lose it while the listed ones are a quorum.
-    ///
-    /// Tests: `test_members_that_wait_for_their_nodes_cost_no_quorum`, `test_members_that_etcd_has_removed_are_no_quorum`.
     fn by_list_of_etcd(&self, mut members: Vec<Member>, listed: &[String]) -> Vec<Member> {
         let is_listed = |member: &Member| listed.iter().any(|name| *name == member.key.member);
         let running = members.iter().filter(|member| is_listed(member) && member.fault.is_none());
@@ -411,7 +407,7 @@ impl<'a> Observation<'a> {
     fn is_blank(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> bool {
         // kops only makes a backup while etcd answers with its members (etcd-manager, `pkg/controller/controller.go`).
         let shows_quorum = |backup: &Backup| {
-            backup.source == Source::StateStore && backup.at > volume.created && !self.backups.is_damaged(backup)
+            backup.source == BackupSource::StateStore && backup.at > volume.created && !self.backups.is_damaged(backup)
         };
         match self.evidence(key, volume, all) {
             Evidence::HasData => false,
@@ -422,7 +418,6 @@ impl<'a> Observation<'a> {
     }
 
     /// A blank volume doesn't end the alert about a lost one.
-    /// Test: `test_a_lost_member_is_only_resolved_when_it_has_data`.
     fn filling(&self, key: &MemberKey, volume: &Volume, all: &[&Volume]) -> Filling {
         let is_new = self.now < volume.created + READ_WITHIN;
         match self.evidence(key, volume, all) {
@@ -451,7 +446,8 @@ impl<'a> Observation<'a> {
             return Evidence::HasData;
         }
         let due_at = volume.created + FILLED_WITHIN;
-        let blank = self.snapshots_of(volume).filter(|one| one.at >= due_at && self.backups.is_damaged(one));
+        let lacks_data = |one: &Backup| self.backups.is_damaged(one) && !self.backups.is_quarantined(one);
+        let blank = self.snapshots_of(volume).filter(|one| one.at >= due_at && lacks_data(one));
         let last_blank_at = blank.map(|snapshot| snapshot.at).max();
         let good_times = || self.backups.good().map(|(backup, _)| backup.at);
         // A volume's own snapshots outrank the other backups, so it must have none.
@@ -492,7 +488,6 @@ impl<'a> Observation<'a> {
     /// The newest snapshot of a member's volume that was read, if it should be good and isn't.
     ///
     /// A plan only needs one good backup, so nobody would notice that all snapshots are useless.
-    /// Test: `test_good_backups_of_kops_do_not_hide_bad_snapshots`.
     fn bad_snapshot(&self, member: &Member) -> Option<(Backup, Verification)> {
         let volume = self.volumes.iter().find(|volume| Some(&volume.id) == member.volume.as_ref())?;
         let mut telling = self.snapshots_of(volume).filter(|one| !self.backups.is_quarantined(one));
@@ -508,9 +503,8 @@ impl<'a> Observation<'a> {
     }
 
     /// kops's newest backup, if it can't be read. A restore would then lose more changes than people expect.
-    /// Test: `test_good_snapshots_do_not_hide_that_kops_backups_cannot_be_read`.
     fn unreadable_kops_backup(&self) -> Option<(Backup, Verification)> {
-        let newest = self.backups.all.iter().find(|backup| backup.source == Source::StateStore)?;
+        let newest = self.backups.all.iter().find(|backup| backup.source == BackupSource::StateStore)?;
         let found = self.backups.known.get(&newest.id).filter(|_| self.state_store.failure.is_none())?;
         matches!(found, Verification::Unreadable(_)).then(|| (newest.clone(), found.clone()))
     }
@@ -569,6 +563,6 @@ impl<'a> Observation<'a> {
     }
 
     fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &'a Backup> {
-        self.backups.all.iter().filter(|backup| matches!(&backup.source, Source::Volume(id) if *id == volume.id))
+        self.backups.all.iter().filter(|backup| matches!(&backup.source, BackupSource::Volume(id) if *id == volume.id))
     }
 }

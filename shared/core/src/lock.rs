@@ -7,12 +7,10 @@ use jiff::{SignedDuration, Timestamp};
 use crate::ids::SnapshotId;
 
 /// Each day, a good snapshot is locked for this many days, so that a script or an attacker can't delete all backups.
-/// Test: `test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_deleted`.
 pub const DAILY_LOCK_DAYS: i32 = 7;
 /// After a loss, the last good snapshot is locked for this many days. IAM allows the function no more.
 ///
 /// Otherwise DLM would replace it with snapshots of an empty etcd, if nobody notices the loss for two weeks.
-/// Test: `test_three_weeks_after_etcd_was_emptied_its_data_comes_back`.
 pub const LONG_LOCK_DAYS: i32 = 90;
 
 /// The locks that haven't ended yet.
@@ -32,7 +30,7 @@ impl LockMode {
     /// The mode for a long lock of a snapshot that may be locked already. `None` if that could shorten its lock.
     ///
     /// AWS doesn't document whether a changed duration counts from now, or from when the lock began. So a lock of
-    /// 90 days or more is left alone. Test: `test_a_longer_lock_of_a_person_stays`.
+    /// 90 days or more is left alone.
     pub fn for_long_lock(self, present: Option<&Lock>) -> Option<Self> {
         match present {
             Some(lock) if lock.until >= lock.since + days(LONG_LOCK_DAYS) => None,

@@ -10,7 +10,7 @@ use serde_json::json;
 use smol_str::SmolStr;
 
 use crate::advice::Advice;
-use crate::backup::{Accepted, Backup, BackupMetadata, Source};
+use crate::backup::{Accepted, Backup, BackupMetadata, BackupSource};
 use crate::error::ErrorKind;
 use crate::event::{Action, Event};
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, InstanceId, RestoreId, SnapshotId, VolumeId};
@@ -113,7 +113,7 @@ pub struct ChosenBackup {
 impl ChosenBackup {
     pub fn new(backup: &Backup, metadata: Option<&BackupMetadata>) -> Self {
         let replay = match &backup.source {
-            Source::Replay { base, log, .. } => Some((base.id.clone(), log.id.clone())),
+            BackupSource::Replay { base, log, .. } => Some((base.id.clone(), log.id.clone())),
             _ => None,
         };
         let (base, log) = replay.unzip();

@@ -18,7 +18,7 @@ const TOGETHER: SignedDuration = SignedDuration::from_secs(60);
 const MARGIN: SignedDuration = SignedDuration::from_mins(1);
 
 /// A deleted object that the person asks for.
-pub struct Listed<'a> {
+pub struct AskedFor<'a> {
     pub key: Key<'a>,
     pub kind: &'a String,
     pub at_end: AtEnd,
@@ -29,7 +29,7 @@ pub struct Listed<'a> {
 
 impl Report<'_> {
     /// The deleted objects, except those that Kubernetes brings back. One state has none.
-    pub fn listed(&self) -> Vec<Listed<'_>> {
+    pub fn listed(&self) -> Vec<AskedFor<'_>> {
         let offers = self.found.offers.iter().chain(&self.found.later).map(|one| (one.key, (&one.kind, None)));
         let left_out = self.found.left_out.iter().map(|one| (one.key, (&one.kind, Some(&one.reason))));
         let found: HashMap<_, _> = offers.chain(left_out).collect();
@@ -37,7 +37,7 @@ impl Report<'_> {
         let listed = deletions.filter_map(|(stored_key, deletion)| {
             let key = Key::parse(stored_key)?;
             let &(kind, reason) = found.get(&key)?;
-            Some(Listed { key, kind, at_end: self.objects.at_end(stored_key)?, deletion, reason })
+            Some(AskedFor { key, kind, at_end: self.objects.at_end(stored_key)?, deletion, reason })
         });
         listed.collect()
     }
@@ -45,10 +45,10 @@ impl Report<'_> {
     /// `2026-11-22 14:02:13  deleted 1 Namespace (shop), 2 ConfigMaps (prices, settings)`
     pub fn deleted_when(&self) -> Vec<String> {
         let listed = self.listed();
-        let mut groups = Vec::<Vec<&Listed>>::new();
+        let mut groups = Vec::<Vec<&AskedFor>>::new();
         for one in listed.iter().sorted_by_key(|one| one.deletion.when) {
             let when = one.deletion.when;
-            let is_together = |group: &&mut Vec<&Listed>| {
+            let is_together = |group: &&mut Vec<&AskedFor>| {
                 let first = group[0].deletion.when;
                 first.until == when.until && when.at.duration_since(first.at) <= TOGETHER
             };
@@ -57,7 +57,7 @@ impl Report<'_> {
                 None => groups.push(vec![one]),
             }
         }
-        let line = |group: &Vec<&Listed>| {
+        let line = |group: &Vec<&AskedFor>| {
             let by_kind = BTreeMap::from_iter(group.iter().into_group_map_by(|one| one.kind));
             let kinds = by_kind.into_iter().map(|(kind, objects)| {
                 let names = short_list(objects.iter().map(|one| sanitize(&self.name(&one.key))).sorted(), NAMES_MAX);

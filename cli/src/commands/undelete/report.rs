@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use etcd_backup_core::advice::Advice;
-use etcd_backup_core::backup::Source;
+use etcd_backup_core::backup::BackupSource;
 use etcd_backup_core::format::{count, sanitize, short_list};
 use etcd_backup_core::shell::{Shell, ShellCommand};
 use etcd_backup_kubernetes::key::Key;
@@ -308,7 +308,7 @@ impl Report<'_> {
                 command.option("--since", deletions.timeline.from).option("--until", deletions.timeline.to)
             }
             ObjectOrigin::State(state) => match &state.backup {
-                Some(backup) if !matches!(backup.source, Source::Replay { .. }) => {
+                Some(backup) if !matches!(backup.source, BackupSource::Replay { .. }) => {
                     command.option("--backup", &backup.id)
                 }
                 _ => command.optional("--at", self.arguments.of.moment.at),

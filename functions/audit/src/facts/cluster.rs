@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use etcd_backup_core::backup::{Backup, BackupError, Backups, Doubtful, Loss, Reason, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupError, BackupSource, Backups, Doubtful, Loss, Reason, Verification};
 use etcd_backup_core::cluster::tags::DLM_POLICY;
 use etcd_backup_core::cluster::{Cluster, ControlPlaneNode, Snapshot, SnapshotState, Volume, is_parked, is_quorum};
 use etcd_backup_core::health::{Health, Member, Observation};
@@ -20,11 +20,12 @@ use etcd_backup_records::Remembered;
 use itertools::{Itertools, chain};
 use jiff::{SignedDuration, Timestamp};
 
+use crate::account::Account;
+use crate::account::listing::Listing;
 use crate::facts::data::Data;
 use crate::memory::history::Sent;
 use crate::model::cause::Cause;
 use crate::model::source::Source::{Groups, Records, Snapshots, Volumes};
-use crate::read::account::{Account, Listed};
 
 /// Two daily checks. An older one doesn't count, or a dead schedule would leave "restorable" standing for ever.
 /// Test: `clusters_that_could_not_be_restored`.
@@ -33,20 +34,16 @@ pub const CHECK_VALID_FOR: SignedDuration = SignedDuration::from_hours(48);
 /// them by hand before then would keep etcd from starting (etcd-manager, `pkg/controller/controller.go`).
 pub const NEW_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// A new control-plane node attaches its etcd volumes within this time (an estimate). Without it, each rolling update
-/// of a single node would be a finding. Test: `test_ordinary_days_are_silent`.
+/// of a single node would be a finding.
 pub const BOOTED_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 
 /// The time between two backups of kops, unless its spec has a longer one (etcd-manager's `--backup-interval`).
 pub const BACKUP_INTERVAL: SignedDuration = SignedDuration::from_mins(15);
 
-/// A cluster with older volumes counts as one that has run, because all its backups may have expired.
-const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
-
 /// See [`AuditedCluster::has_never_run`]. A snapshot that nobody has read may have data, unless etcd has no quorum of
 /// attached volumes, and another snapshot is blank.
 fn has_never_run(etcd: &Cluster, store: &StateStore, backups: &Backups, health: &Health, now: Timestamp) -> bool {
-    let lacks_file = store.backup_store(&MAIN.into()).is_some_and(|main| !main.files.contains(CREATED));
-    if !lacks_file || etcd.created_blank_at().is_none_or(|at| now > at + FIRST_START_WITHIN) {
+    if !store.backup_store(&MAIN.into()).is_some_and(|main| main.awaits_first_start(etcd.volumes_of_main(), now)) {
         return false;
     }
     let is_blank =
@@ -54,7 +51,8 @@ fn has_never_run(etcd: &Cluster, store: &StateStore, backups: &Backups, health: 
     let all = backups.since_deletion().all;
     let stays_blank = !health.has_quorum(&MAIN.into()) && all.iter().any(is_blank);
     let has_no_data = |one: &Backup| {
-        one.source != Source::StateStore && (is_blank(one) || one.is_pending || stays_blank && backups.is_unread(one))
+        one.source != BackupSource::StateStore
+            && (is_blank(one) || one.is_pending || stays_blank && backups.is_unread(one))
     };
     backups.accepted_cluster().is_none() && !backups.is_accepted_unreadable() && all.iter().all(has_no_data)
 }
@@ -101,7 +99,7 @@ pub struct AuditedCluster<'a> {
 }
 
 impl<'a> AuditedCluster<'a> {
-    pub fn new(name: ClusterName, listed: Listed<'a>, account: &'a Account, now: Timestamp) -> Self {
+    pub fn new(name: ClusterName, listed: Listing<'a>, account: &'a Account, now: Timestamp) -> Self {
         let records = listed.records;
         let state_store = account.state_stores.get(&name).map_or_default(Cow::Borrowed);
         let control_plane = account.control_planes.get(&name).and_then(|read| read.as_ref().ok());
@@ -183,7 +181,7 @@ impl<'a> AuditedCluster<'a> {
         backups.retain(|backup| match (self.verification(&backup.id), &backup.source) {
             _ if backup.is_pending || backup.is_from_future(self.now) || Some(backup.at) <= deleted_at => false,
             (Some(verification), _) => !matches!(verification, Verification::Damaged(_)),
-            (None, Source::Volume(id)) => !stays_blank(id),
+            (None, BackupSource::Volume(id)) => !stays_blank(id),
             (None, _) => !distrusts_kops,
         });
         backups
@@ -249,7 +247,7 @@ impl<'a> AuditedCluster<'a> {
 
     /// The newest damaged backup of kops and the reason, if the latest check has found no good one of the last 24 hours.
     ///
-    /// Good snapshots would otherwise hide that. Test: `test_a_day_of_damaged_backups_of_kops_is_found`.
+    /// Good snapshots would otherwise hide that.
     pub fn damaged_by_kops(&self) -> Option<(Backup, &'a Reason)> {
         let checked_at = self.check()?.began_at;
         let store = self.state_store.backup_store(&MAIN.into())?;
@@ -336,7 +334,6 @@ impl<'a> AuditedCluster<'a> {
     /// Whether its record or its volumes show a restore that isn't done. It then lacks volumes for some minutes.
     ///
     /// One that has stopped with a problem before it touched the cluster explains no missing volume.
-    /// Test: `test_a_restore_that_has_stopped_does_not_hide_a_loss`.
     pub fn is_restoring(&self) -> bool {
         let is_at_work =
             |restore: &Restore| restore.is_running() || restore.is_unfinished() && restore.has_touched_cluster;
@@ -352,7 +349,6 @@ impl<'a> AuditedCluster<'a> {
     ///
     /// A single backup may fail, for example in an election. The time also counts anew when the etcd cluster is created,
     /// restored, or switched on again, but not for a new node.
-    /// Test: `test_a_node_that_is_replaced_again_and_again_is_not_starting_for_ever`.
     pub fn is_silent(&self, etcd_cluster: &EtcdClusterName, now: Timestamp) -> bool {
         let store = self.state_store.backup_store(etcd_cluster);
         let backed_up_at = store.and_then(|store| store.newest_backup(now)).map(|backup| backup.at);

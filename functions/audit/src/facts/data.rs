@@ -1,6 +1,6 @@
 //! What the backups that were read show of a cluster's data, above all its age.
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, STALE_AFTER, Source};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, Backups, STALE_AFTER};
 use etcd_backup_core::restore::Check;
 use jiff::{SignedDuration, Timestamp};
 
@@ -26,8 +26,9 @@ impl Data {
             |(one, data): &(&Backup, &BackupMetadata)| (backups.changed_at(one, data), one.at, data.alarm().is_some());
         let last_changed = all_good.max_by_key(by_change).map(|(backup, _)| backup.clone());
         // etcd-manager makes no backups during a quarantine.
-        let is_served = |one: &Backup| one.source == Source::StateStore || backups.metadata(one).is_some();
-        let mut since_served = backups.all.iter().filter(|one| !one.is_from_future(now)).take_while(|one| !is_served(one));
+        let is_served = |one: &Backup| one.source == BackupSource::StateStore || backups.metadata(one).is_some();
+        let mut since_served =
+            backups.all.iter().filter(|one| !one.is_from_future(now)).take_while(|one| !is_served(one));
         let quarantined = since_served.find(|one| backups.is_quarantined(one)).cloned();
         let Some((good, metadata)) = backups.newest_accepted(now) else {
             return Self { quarantined, last_changed, ..Self::default() };

@@ -1,5 +1,7 @@
 //! What the journal has of a cluster on one day. Entries are read for 400 days, so no field may be renamed.
 
+pub mod item;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_core::day::day_of;

@@ -160,6 +160,22 @@ pub enum Cause {
     ReplicaUnreadable,
 }
 
+/// The pattern of the causes that explain a cluster's verdict. A cluster has at most one of them at a time.
+macro_rules! of_verdict {
+    () => {
+        Cause::BadBackups(_)
+            | Cause::CallRefused(..)
+            | Cause::CheckUnknown
+            | Cause::CheckCrashed
+            | Cause::DataLoss { .. }
+            | Cause::KmsKey
+            | Cause::NoCheck
+            | Cause::Protokube
+            | Cause::Refusal(_)
+    };
+}
+pub(crate) use of_verdict;
+
 /// Which findings with the same cause are shown as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
@@ -191,20 +207,9 @@ impl Cause {
             | EtcdClusterLost { .. }
             | MemberLost { .. }
             | NewEtcdLacksVolumes => Kind::VolumeMissing,
-            BadBackups(_)
-            | CallRefused(..)
-            | CheckUnknown
-            | CheckCrashed
-            | DataLoss { .. }
-            | KmsKey
-            | NoCheck
-            | Protokube
-            | Refusal(_)
-            | AcceptedUnreadable
-            | OldData
-            | DrillFailed
-            | DrillLeftovers
-            | NoBucket => Kind::NotRestorable,
+            of_verdict!() | AcceptedUnreadable | OldData | DrillFailed | DrillLeftovers | NoBucket => {
+                Kind::NotRestorable
+            }
             BackupsStopped => Kind::BackupsStopped,
             SnapshotOverdue | HourlyRunsStopped | SnapshotPending => Kind::SnapshotMissing,
             SeveralVolumes => Kind::VolumeDuplicated,
@@ -267,15 +272,7 @@ impl Cause {
             Consent(_) | OtherPolicies(_) => (&[Dlm, Volumes, Snapshots], &[]),
             NoRoom(_) | ShortAge(..) | TooShortForLocks => (&[Dlm], &[]),
 
-            BadBackups(_)
-            | CallRefused(..)
-            | CheckUnknown
-            | CheckCrashed
-            | DataLoss { .. }
-            | KmsKey
-            | NoCheck
-            | Protokube
-            | Refusal(_) => (&[Volumes, Records], &[Snapshots]),
+            of_verdict!() => (&[Volumes, Records], &[Snapshots]),
             AcceptedUnreadable | NotLocked | DrillFailed | DrillLeftovers | CorruptAlarm | EtcdFull => {
                 (&[Records], &[])
             }

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use etcd_backup_core::backup::{Backup, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupSource, Verification};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, ScheduleKind, SnapshotSchedule};
 use etcd_backup_core::format::{count, utc};
@@ -145,7 +145,7 @@ fn cluster_rows(
 ) -> Html {
     let summary = ClusterSummary::new(context, cluster, verdict);
     let mut of_kops = cluster.backups.clone();
-    of_kops.retain(|backup| backup.source == Source::StateStore);
+    of_kops.retain(|backup| backup.source == BackupSource::StateStore);
     html! {
         tbody {
             tr.cluster {

@@ -3,7 +3,6 @@
 use futures::{StreamExt, stream};
 
 /// Each cluster needs a few connections at a time. Without one for SNS, the audit could tell nobody.
-/// Test: `test_a_loss_in_500_clusters_is_told_without_running_out_of_file_descriptors`.
 pub const CLUSTERS_AT_ONCE: usize = 32;
 
 /// Awaits the work for each cluster. The results are in the same order.

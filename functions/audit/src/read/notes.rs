@@ -1,16 +1,15 @@
-//! Reads and saves the audit's own records.
+//! Reads the audit's own records.
 
 use std::collections::BTreeMap;
 
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::record::Record;
-use etcd_backup_records::{Records, RecordsError, alerts_key};
+use etcd_backup_records::{Records, RecordsError};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
 use super::bounded::CLUSTERS_AT_ONCE;
 use crate::memory::{Memory, Notes, format_1};
-use crate::model::Subject;
 
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -44,28 +43,5 @@ impl Memory {
         }
         memory.stored.entry(None).or_default().1 = version;
         Ok(memory)
-    }
-
-    /// Saves the account's notes, and those of clusters that have changed. Returns those that could not be saved, with the reason.
-    pub async fn save(&self, records: Records<'_>, mut all: BTreeMap<Subject, Notes>) -> Vec<(Subject, RecordsError)> {
-        let save = |(subject, mut notes): (Subject, Notes)| async move {
-            notes.ledger.shorten_to_fit();
-            let version = self.stored.get(&subject).map_or_default(|(_, version)| version.clone());
-            if !self.is_converted && subject.is_some() && notes == *self.of(&subject) {
-                return None;
-            }
-            let mut record =
-                Record { key: alerts_key(subject.as_ref()), version, leased_until: None, entries: vec![notes] };
-            // If another audit has saved meanwhile, its record counts.
-            Some((subject, records.save(&mut record).await.err()?))
-        };
-        let of_account = all.remove_entry(&None);
-        let results: Vec<_> = stream::iter(all).map(save).buffer_unordered(CLUSTERS_AT_ONCE).collect().await;
-        let mut failures = Vec::from_iter(results.into_iter().flatten());
-        // Until each cluster has its own record, only format 1 knows its incident.
-        if let Some(of_account) = of_account.filter(|_| failures.is_empty() || !self.is_converted) {
-            failures.extend(save(of_account).await);
-        }
-        failures
     }
 }

@@ -8,7 +8,7 @@ use super::old_data::AGE_ALLOWED;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::{Sent, Status};
 use crate::model::Subject;
-use crate::model::cause::Cause;
+use crate::model::cause::{Cause, of_verdict};
 use crate::model::key::FindingKey;
 use crate::model::source::Source::{Dlm, Records};
 use crate::track::Context;
@@ -57,15 +57,7 @@ fn is_hidden(context: &Context, cluster: &AuditedCluster, is_restorable: Option<
             true
         }
         // A critical finding needs a yes. An obstacle, or another cause, may have taken its place.
-        BadBackups(_)
-        | CallRefused(..)
-        | CheckUnknown
-        | CheckCrashed
-        | DataLoss { .. }
-        | KmsKey
-        | NoCheck
-        | Protokube
-        | Refusal(_) => is_restorable.is_none_or(|is_restorable| !is_restorable && key.is_critical()),
+        of_verdict!() => is_restorable.is_none_or(|is_restorable| !is_restorable && key.is_critical()),
         // Only new good data ends it.
         OldData => cluster.data.good_at < Some(*since - AGE_ALLOWED),
         // While its new nodes start, no other finding says that a cluster is down.
@@ -96,6 +88,62 @@ fn is_hidden(context: &Context, cluster: &AuditedCluster, is_restorable: Option<
             let mut own = store.backup_stores.iter().filter(|store| key.is_at(&store.etcd_cluster)).filter(is_used);
             own.any(|store| store.newest_backup(context.now).is_none_or(|it| it.at + CLOCK_SKEW_MAX * 2 < *since))
         }
-        _ => false,
+        // Their rules see the fault whenever they have their sources. Some also wait for `Cause::needs_cluster_back`.
+        Like(_)
+        | DlmDenied
+        | NoCluster
+        | NoSubscriber
+        | TooManyClusters
+        | AllVolumesLost
+        | AllVolumesBlank
+        | ClusterDeleted
+        | LostWithoutBackup
+        | EtcdClusterLost { .. }
+        | MemberLost { .. }
+        | NewEtcdLacksVolumes
+        | DeletedWithNode
+        | SeveralVolumes
+        | NoEtcdTag
+        | NoTargetTag
+        | TagLimit
+        | TagStopsDlm(_)
+        | UnknownVolume
+        | SnapshotOverdue
+        | HourlyRunsStopped
+        | SnapshotPending
+        | Orphans
+        | Surplus(_)
+        | NotLocked
+        | Consent(_)
+        | NoPolicy
+        | NoRoom(_)
+        | OtherPolicies(_)
+        | ShortAge(..)
+        | TooShortForLocks
+        | AcceptedUnreadable
+        | DrillFailed
+        | DrillLeftovers
+        | CorruptAlarm
+        | EtcdDown
+        | EtcdFull
+        | EtcdVersion
+        | KopsBackupsDamaged
+        | ListedMembers(_)
+        | MemberCutOff
+        | NeverRun
+        | Quota
+        | VolumeFull
+        | WrongData
+        | BackupsElsewhere
+        | KopsDaysDeleted(_)
+        | KopsDaysExpireEarly
+        | SetBack
+        | StateStoreDenied(_)
+        | Unversioned(_)
+        | ReplicaBehind
+        | ReplicaIncomplete
+        | ReplicaMisnamed
+        | ReplicaPolicy
+        | ReplicaUnreadable => false,
     }
 }

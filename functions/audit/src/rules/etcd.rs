@@ -59,7 +59,6 @@ impl Read<'_> {
     /// Whether it lacks changes that were made while it ran. Without Leases, it may have run until its snapshot.
     ///
     /// A volume stands still while its node is away, so a rolling update would otherwise look like lost writes.
-    /// Test: `test_a_rolling_update_across_the_run_is_no_finding`.
     fn has_lost_writes(&self, other: &Self) -> bool {
         let between_data = other.metadata.state_at(other.at).duration_since(self.metadata.data_at);
         self.is_behind(other) && (!self.metadata.has_leases || self.lacks_more_than(between_data, other))
@@ -84,7 +83,6 @@ impl Read<'_> {
     ///
     /// With the later snapshot and the later data, this member must lack no change at all. But the other's data may be
     /// later than it seems: EBS cuts a snapshot a moment after its start time, and `data_at` is clipped to that time.
-    /// Test: `test_an_earlier_snapshot_with_the_later_data_is_no_finding`.
     fn lacks_more_than(&self, time: SignedDuration, other: &Self) -> bool {
         let seconds = (time + REPLICATED_WITHIN).as_secs();
         let may_be_clipped = other.metadata.data_at >= other.at;
@@ -98,7 +96,7 @@ impl Read<'_> {
 
 /// The backup with the newest data, or the one that the check has chosen, has an alarm of etcd.
 ///
-/// kops goes on making good backups then. Test: `test_the_alarm_nospace_is_critical_until_a_backup_lacks_it`.
+/// kops goes on making good backups then.
 fn refuses_writes(cluster: &AuditedCluster) -> Option<Finding> {
     let newest = cluster.data.last_changed.as_ref().and_then(|backup| match cluster.verification(&backup.id)? {
         Verification::Good(metadata) => Some((backup, metadata)),
@@ -194,7 +192,7 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read]
     let message = format!("{key} of {name} was switched off, or is cut off from the other members: {evidence}.");
     let next_step = match &cluster.etcd.volumes[key][0].attachment {
         None => "Find out why no control-plane node has attached its volume.".into(),
-        // A snapshot only shows how the member was. Test: `test_instances_that_were_stopped_and_started_stay`.
+        // A snapshot only shows how the member was.
         Some(attachment) => advice!(
             "It may have caught up since. When its node {} has run for {} minutes, take a backup, and audit again. If \
              the finding then stays, follow the runbook.",
@@ -209,7 +207,6 @@ fn cut_off(context: &Context, cluster: &AuditedCluster, own: &Read, all: &[Read]
 /// What to do about a member that kops's spec no longer has. `latest` is the snapshot with the newest data.
 ///
 /// kops doesn't remove a member from etcd, so the quorum may still need its volumes.
-/// Test: `test_the_tags_stay_while_etcd_counts_the_member`.
 fn after_removal(context: &Context, cluster: &AuditedCluster, removed: &MemberKey, latest: &Read) -> Advice {
     let stores = &cluster.state_store.backup_stores;
     if !cluster.is_running() || stores.iter().any(|store| cluster.is_silent(&store.etcd_cluster, context.now)) {

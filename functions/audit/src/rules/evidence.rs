@@ -110,8 +110,6 @@ impl Evidence for Audited<'_> {
     }
 
     /// After members were removed, only new backups of kops show that etcd has a quorum without them.
-    ///
-    /// Test: `test_an_outage_is_not_resolved_because_the_spec_shrinks`.
     fn must_wait(&self, incident: &Incident) -> bool {
         let (Some(cluster), now) = (self.cluster(), self.now()) else {
             return false;

@@ -46,7 +46,8 @@ pub fn of_start(context: &Context, cluster: &AuditedCluster) -> Option<String> {
 
 /// A note if etcd-manager may still be copying a backup into a new etcd.
 pub fn of_quarantine(cluster: &AuditedCluster) -> Option<String> {
-    let at = cluster.data.quarantined.as_ref().map(|snapshot| snapshot.at).filter(|at| Some(*at) > cluster.restored_at())?;
+    let at =
+        cluster.data.quarantined.as_ref().map(|snapshot| snapshot.at).filter(|at| Some(*at) > cluster.restored_at())?;
     Some(format!(
         "etcd-manager had quarantined etcd of {} at {}, and no backup shows yet that it serves again.",
         cluster.name,

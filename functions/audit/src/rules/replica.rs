@@ -7,10 +7,10 @@ use itertools::chain;
 use jiff::{SignedDuration, Timestamp};
 
 use super::apply::to_clusters;
+use crate::account::replica::{File, Replica};
 use crate::facts::cluster::AuditedCluster;
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
-use crate::read::replica::{File, Replica};
 use crate::track::Context;
 
 /// S3 replicates most files within 15 minutes, but large ones may take hours (S3 user guide, "Troubleshooting

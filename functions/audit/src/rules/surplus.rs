@@ -37,7 +37,6 @@ fn snapshots_pile_up(context: &Context, cluster: &AuditedCluster) -> Vec<Finding
         let overdue = orphans.filter(|one| account.has_taken(one) && one.schedule() == Some(schedule.name));
         let unlocked = overdue.filter(|one| !account.locks.contains_key(&one.id)).collect_vec();
         // After a retention is lowered, a working DLM leaves the snapshots that have the old age limit, or a lock.
-        // Test: `test_a_lowered_retention_leaves_no_surplus`.
         let are_from_before_change =
             unlocked.iter().all(|one| (policy.created..policy.modified).contains(&one.started));
         if unlocked.len() <= schedule.retain_count as usize || are_from_before_change {

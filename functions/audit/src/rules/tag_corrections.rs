@@ -100,7 +100,6 @@ fn tags_to_copy(volume: &Volume, snapshot: &Snapshot) -> Tags {
 /// Whether a volume may have been out of use at a time, because its member had another one then or later.
 ///
 /// With its snapshot of that time tagged, a plan could take the data that a restore by hand has discarded.
-/// Test: `test_no_command_brings_back_the_data_that_a_restore_by_hand_has_discarded`.
 fn may_have_been_unused(context: &Context, volume: &Volume, at: Timestamp) -> bool {
     let of_member = volume.tags.owner().and_then(|(name, key)| Some(context.clusters.get(&name)?.snapshots_of(&key)));
     let mut of_others = of_member.into_iter().flatten().filter(|other| other.volume_id != volume.id);

@@ -1,15 +1,15 @@
 //! The detached volumes that seem lost, because they have lost all their tags. Only their snapshots name them.
 
 use etcd_backup_core::advice::{Advice, advice};
-use etcd_backup_core::backup::Verification;
+use etcd_backup_core::backup::{Reason, Verification};
 use etcd_backup_core::cluster::tags::{REPLACED_BY, is_needed_by_kops};
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState, create_tags, is_quorum};
 use etcd_backup_core::format::list;
 use etcd_backup_core::ids::MemberKey;
 use itertools::Itertools;
 
+use crate::account::listing::last_run;
 use crate::facts::cluster::AuditedCluster;
-use crate::read::account::last_run;
 use crate::track::Context;
 
 struct Untagged<'a> {
@@ -36,7 +36,7 @@ fn volumes<'a>(context: &'a Context, cluster: &'a AuditedCluster) -> Vec<Untagge
                 && volume.tags.owner().is_none()
                 && !volume.tags.contains_key(REPLACED_BY)
                 && Some(last.started) > cluster.restored_at().max(cluster.deleted_at())
-                && !matches!(cluster.verification_of(last), Some(Verification::Damaged(_)));
+                && !matches!(cluster.verification_of(last), Some(Verification::Damaged(why)) if *why != Reason::Quarantined);
             is_usable.then_some(Untagged { key: &member.key, volume, last, was_only })
         })
     });

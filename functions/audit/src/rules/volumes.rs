@@ -41,7 +41,6 @@ pub fn remove_from_cluster(context: &Context, volume: &Volume) -> ShellCommand {
 /// Asks whose data a volume has, if its `Name` and its etcd tag name two members.
 ///
 /// Either tag may be the wrong one, and a command that guesses can take a running cluster down.
-/// Test: `test_no_command_guesses_the_member_of_a_volume`.
 fn member_question(volume: &Volume) -> Option<Advice> {
     let (_, by_name) = volume.tags.owner()?;
     let by_etcd_tag = volume.tags.membership()?.ok()?.key.clone();

@@ -4,7 +4,7 @@ use etcd_backup_core::schedule::Outcome;
 use etcd_backup_core::state_store::{Keys, ListedKeys};
 
 use super::*;
-use crate::read::replica::Replica;
+use crate::account::replica::Replica;
 
 #[test]
 fn clusters_that_could_not_be_restored() {

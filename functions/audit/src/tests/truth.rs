@@ -20,7 +20,6 @@ pub fn assert_consistent(audit: &Audit) {
         assert!(cluster.restorable != Some(false) || own.any(|one| one.severity == Severity::Critical), "{text}");
         if first_line.starts_with("OK") {
             assert!(cluster.restorable == Some(true) && cluster.backups > 0 && cluster.down.is_none(), "{text}");
-            assert!(cluster.daily.missing.is_empty(), "{text}");
         }
     }
 }

@@ -191,8 +191,6 @@ async fn snapshot_old_volumes(
 }
 
 /// Takes a snapshot. If that is denied, tries without the optional tags, because an organization may also forbid those.
-///
-/// Test: `test_a_tag_that_is_forbidden_on_snapshots_costs_no_rollback`.
 async fn snapshot_with_allowed_tags(
     context: Context<'_>,
     volume: &VolumeId,

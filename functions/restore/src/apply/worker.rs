@@ -286,7 +286,7 @@ async fn decide(context: Context<'_>, restore: &Restore) -> Result<(Step, Invent
     }
     let plan = &restore.plan;
     let now = Timestamp::now();
-    let store = state_store::read(context.aws, context.settings, plan.cluster()).await;
+    let store = state_store::list(context.aws, context.settings, plan.cluster()).await;
     let store = state_store::of_nodes(context.aws, store).await;
     store.check(|name| plan.etcd_clusters().contains(name), now)?;
     if gives_up_nodes {
@@ -314,7 +314,7 @@ async fn read(context: Context<'_>, restore: &Restore) -> Result<Inventory, AwsE
     let unlisted = restore.old_volumes().filter(|id| inventory.volume(id).is_none()).collect();
     inventory.volumes.extend(ec2::volumes_by_id(aws, &unlisted).await?);
     if restore.stage == Stage::StartingEtcd {
-        inventory.state_store = state_store::read(aws, context.settings, cluster).await;
+        inventory.state_store = state_store::list(aws, context.settings, cluster).await;
     }
     Ok(inventory)
 }

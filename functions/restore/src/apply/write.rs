@@ -10,7 +10,7 @@ use etcd_backup_aws::Aws;
 use etcd_backup_aws::ebs::{CALLS_MAX, Contents, Ebs, UNTIL_TAGS_COUNT};
 use etcd_backup_backups::file::{Hasher, sha256};
 use etcd_backup_backups::{BlocksChecksum, Catalog, EbsReader, OpenBackup, OpenError, run_blocking};
-use etcd_backup_core::backup::{BackupError, Source};
+use etcd_backup_core::backup::{BackupError, BackupSource};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::ids::{MemberKey, SnapshotId};
 use etcd_backup_core::restore::{Checksums, NewVolume, Outdated, Plan, Problem, Restore, Step};
@@ -53,7 +53,7 @@ pub async fn open_backup(catalog: &mut Catalog<'_>, plan: &Plan) -> Result<OpenB
     let opened = catalog.open(&plan.backup).await?;
     match (opened, catalog.state_store.outage()) {
         (Some(opened), _) if is_same(&opened) => Ok(opened),
-        (None, Some(error)) if plan.backup.base().source == Source::StateStore => Err(error.clone().into()),
+        (None, Some(error)) if plan.backup.base().source == BackupSource::StateStore => Err(error.clone().into()),
         _ => {
             catalog.backups.all = vec![plan.backup.clone()];
             Err(Problem::BackupChanged(catalog.backups.unusable(None)))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::{Backup, Backups, Doubt, Next, STALE_AFTER, Source, TAKEN_TOGETHER, Unusable};
+use etcd_backup_core::backup::{Backup, BackupSource, Backups, Doubt, Next, STALE_AFTER, TAKEN_TOGETHER, Unusable};
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::ids::{BackupId, SnapshotId};
 use etcd_backup_core::lock::{DAILY_LOCK_DAYS, LockMode, Locks, days};
@@ -85,7 +85,6 @@ impl Lockable<'_> {
     ///
     /// The snapshots of an emptied etcd are good too, and so are those of a member that was cut off before. They would
     /// get the lock in place of those with the newest data.
-    /// Test: `test_three_weeks_after_etcd_was_emptied_its_data_comes_back`.
     fn look_for_loss(&self) -> Loss {
         let backups = self.backups;
         let doubt = match self.completed_where(|backup| !backups.is_unread(backup)).newest() {
@@ -95,7 +94,7 @@ impl Lockable<'_> {
         let good = backups.good().map(|(one, _)| one).filter(|one| !one.is_from_future(self.now));
         // kops backs up what etcd serves. If that is another cluster, a member's snapshot needs evidence of its own.
         let serves_other =
-            good.clone().find(|one| one.source == Source::StateStore).is_some_and(|one| backups.is_doubtful(one));
+            good.clone().find(|one| one.source == BackupSource::StateStore).is_some_and(|one| backups.is_doubtful(one));
         let state_at = |one: &Backup| match backups.metadata(one) {
             Some(data) if serves_other && one.may_be_cut_off(data) => data.data_at,
             data => data.map_or(one.at, |data| data.state_at(one.at)),
@@ -129,8 +128,9 @@ impl Lockable<'_> {
         };
         let has_present_data =
             |one: &Backup| is_due(state_at(one)) || is_at_rest && is_due(one.at) && was_up_to_date(one);
-        let pending = backups.all.iter().filter(|one| one.is_pending && may_have_data(one));
-        if undoubted.good().map(|(one, _)| one).chain(pending).any(has_present_data) {
+        let has_served_since = |one: &Backup| backups.is_quarantined(one) && newest_data_at > Some(one.at);
+        let others = backups.all.iter().filter(|one| one.is_pending && may_have_data(one) || has_served_since(one));
+        if undoubted.good().map(|(one, _)| one).chain(others).any(has_present_data) {
             return Loss::No;
         }
         match undoubted.newest() {
@@ -143,7 +143,6 @@ impl Lockable<'_> {
     /// Gives the long lock to a snapshot, but only once for each loss.
     ///
     /// Otherwise the next daily run would renew a lock that has ended, or that an administrator has removed.
-    /// Test: `test_the_last_snapshot_of_a_lost_cluster_is_locked_once_for_each_loss`.
     fn long_lock(&self, backup: &Backup) -> Option<LockStep> {
         let metadata = self.backups.metadata(backup)?;
         if self.last_long_lock.is_some_and(|lock| lock.is_for_loss_after(backup, metadata)) {
@@ -162,7 +161,7 @@ impl Lockable<'_> {
     fn daily_lock(&self) -> Option<LockStep> {
         let backups = self.backups;
         let read_snapshots = self.completed_where(|one| one.id.snapshot().is_some() && !backups.is_unread(one));
-        let mut run = self.completed_where(|backup| self.daily.contains(&backup.id)).all;
+        let mut run = self.completed_where(|one| self.daily.contains(&one.id) && !backups.is_quarantined(one)).all;
         let run_at = run.first()?.at;
         run.retain(|backup| backup.at + TAKEN_TOGETHER >= run_at);
 
@@ -198,7 +197,7 @@ impl Lockable<'_> {
     ///
     /// DLM never deletes a snapshot that is still locked when its retention ends. It would cost money for ever, so the
     /// lock ends a day earlier.
-    /// Tests: `test_only_a_lower_retention_leaves_orphans`, `each_day_one_good_snapshot_is_locked`.
+    /// Test: `each_day_one_good_snapshot_is_locked`.
     fn daily_lock_days(&self, backup: &Backup) -> Option<i32> {
         let latest_end = backup.at + self.retention? - days(1);
         (1..=DAILY_LOCK_DAYS).rfind(|count| self.now + days(*count) <= latest_end)
@@ -214,6 +213,8 @@ impl Lockable<'_> {
 mod tests {
     use etcd_backup_core::backup::{Accepted, BackupMetadata, Verification};
     use etcd_backup_core::lock::{LONG_LOCK_DAYS, Lock};
+
+    use etcd_backup_core::backup::Reason;
 
     use super::*;
 
@@ -246,12 +247,13 @@ mod tests {
                 };
                 let verification = match letter {
                     '?' | 'p' => None,
+                    'q' => Some(Verification::Damaged(Reason::Quarantined)),
                     'x' => Some(Verification::Damaged(String::new().into())),
                     _ => Some(Verification::Good(metadata)),
                 };
                 backups.known.extend(verification.map(|verification| (id.clone(), verification)));
                 daily.extend((letter != 'H').then(|| id.clone()));
-                let source = Source::Volume(member.to_string().into());
+                let source = BackupSource::Volume(member.to_string().into());
                 let member = facts.contains("accepted").then(|| member.to_string().into());
                 backups.add(vec![Backup { id, at, source, member, is_pending: letter == 'p' }]);
             }
@@ -319,6 +321,26 @@ mod tests {
     }
 
     #[test]
+    fn a_run_during_a_quarantine_is_only_a_loss_until_etcd_serves_again() {
+        assert_eq!(step("qA qA", ""), "0-1:governance:90");
+        assert_eq!(step("Hq Hq", ""), "nothing");
+        let after_backup_of_kops = with_lockable("qA qA", "", |it| {
+            let (mut backups, id) = (it.backups.clone(), BackupId::Kops("kops".into()));
+            let data = BackupMetadata { data_at: NOW, ..backups.good().next().unwrap().1.clone() };
+            backups.known.insert(id.clone(), Verification::Good(data));
+            backups.add(vec![Backup {
+                id,
+                at: NOW,
+                source: BackupSource::StateStore,
+                member: None,
+                is_pending: false,
+            }]);
+            Lockable { backups: &backups, ..*it }.next_step()
+        });
+        assert!(matches!(after_backup_of_kops, LockStep::DailyLock { snapshot, .. } if snapshot.as_str() == "0-1"));
+    }
+
+    #[test]
     fn one_long_lock_lasts_for_an_outage_of_dlm_unless_the_data_is_lost() {
         for (members, facts, days_since_dlm, expected) in [
             ("A A A", "accepted kept", 3, true),
@@ -336,7 +358,13 @@ mod tests {
             let (mut backups, id) = (it.backups.clone(), BackupId::Snapshot("kops".into()));
             let data = BackupMetadata { kubernetes_id: Some("2".to_owned()), ..BackupMetadata::default() };
             backups.known.insert(id.clone(), Verification::Good(data));
-            backups.add(vec![Backup { id, at: NOW, source: Source::StateStore, member: None, is_pending: false }]);
+            backups.add(vec![Backup {
+                id,
+                at: NOW,
+                source: BackupSource::StateStore,
+                member: None,
+                is_pending: false,
+            }]);
             Lockable { backups: &backups, ..*it }.has_lock_for_outage(None)
         });
         assert!(!by_kops);

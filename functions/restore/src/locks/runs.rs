@@ -31,7 +31,7 @@ impl OwnRuns {
         now: Timestamp,
     ) -> Self {
         // DLM never deletes a snapshot that is locked when its retention ends. So a schedule with a shorter retention
-        // than the daily one doesn't count. Test: `test_a_snapshot_that_dlm_deletes_sooner_is_not_locked`.
+        // than the daily one doesn't count.
         let stays = |one: &&Snapshot| one.schedule().is_some_and(|name| policy.keeps_as_long(name, SCHEDULE_NAME));
         let is_ours = |one: &&Snapshot| one.tags.get(DLM_POLICY) == Some(&policy.id);
         let timetable = policy.timetable(wanted);
@@ -43,7 +43,7 @@ impl OwnRuns {
         let latest_run = schedule.latest_run(now - STARTED_WITHIN);
         let has_left_snapshot =
             daily.iter().any(|one| one.started >= latest_run && one.may_be_of_main() && one.state == Completed);
-        // Until DLM owes a run, the lack of its snapshots is no loss. Test: `test_another_start_time_is_no_loss`.
+        // Until DLM owes a run, the lack of its snapshots is no loss.
         let due_run = if has_left_snapshot { Some(latest_run) } else { timetable.and_then(|one| one.due_run(now)) };
 
         // Our policy owes no run to volumes that are left to another one.

@@ -35,10 +35,8 @@ pub fn newest(event: &Event, snapshots: &[Snapshot], backups: &Backups) -> Copie
 pub fn may_copy_unasked(etcd: &Cluster, restores: &Record<Restore>) -> bool {
     let has_all_members = etcd.members.values().flatten().all(|key| etcd.snapshots.contains_key(key));
     // If a member has had two volumes, the later one may have begun blank.
-    // Test: `test_after_blank_volumes_the_advice_brings_the_data_back`.
     let has_one_volume_each = etcd.snapshots.values().all(|own| own.iter().map(|one| &one.volume_id).all_equal());
     // A restore of an earlier state discards the newest snapshots, and a later one that is cancelled doesn't undo that.
-    // Test: `test_discarded_snapshots_are_not_copied_unasked`.
     let mut last_restores = chain!(restores.latest(), restores.done().next_back());
     let may_be_discarded = last_restores.any(|restore| !restore.plan.event.wants_newest());
     has_all_members && has_one_volume_each && are_newest_of_one_run(etcd) && !may_be_discarded

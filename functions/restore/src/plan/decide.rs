@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Source, TAKEN_TOGETHER};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, BackupWarning, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::tags::REPLACED_BY;
 use etcd_backup_core::cluster::{Snapshot, Volume, VolumeState, has_etcd_tag, is_optional};
 use etcd_backup_core::health::Health;
@@ -11,16 +11,13 @@ use etcd_backup_core::ids::{MemberKey, RestoreId};
 use etcd_backup_core::record::fits;
 use etcd_backup_core::restore::{DataToWrite, Plan, Problem, Warning};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
-use etcd_backup_core::state_store::{BackupStore, CREATED, SPEC, Spec, StateStoreError, minor_version, version};
+use etcd_backup_core::state_store::{BackupStore, Spec, StateStoreError, minor_version, version};
 use itertools::{Itertools, chain};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
 use super::situation::{DataSource, Situation};
 use super::{copy, hold, members, repeat, volumes};
 use crate::obstacles::check_duplicates;
-
-/// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
-const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 
 /// Makes the plan for a situation.
 ///
@@ -36,7 +33,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         DataSource::Backup(backup, data) => (backup.clone(), Some(DataToWrite::clone(data))),
         DataSource::Copies(copies) => (copy::check(copies, &keys, &mut warnings)?, None),
     };
-    if let (Source::File, Some(data)) = (&backup.source, &data)
+    if let (BackupSource::File, Some(data)) = (&backup.source, &data)
         && let Some(of_file) = &data.metadata.etcd_version
         && minor_version(of_file) > minor_version(&data.etcd_version)
     {
@@ -160,14 +157,8 @@ fn is_created_again(situation: &Situation, backup: &Backup) -> bool {
 }
 
 /// Whether kops has just created the cluster, and etcd-manager hasn't started one of its etcd clusters yet.
-///
-/// An older cluster has the same files after a lifecycle rule has deleted the others. Waiting would empty its etcd.
 fn awaits_first_start(situation: &Situation, now: Timestamp) -> bool {
     let inventory = &situation.inventory;
-    let is_unused = |store: &BackupStore| {
-        store.files.contains(SPEC) && !store.files.contains(CREATED) && store.backups().next().is_none()
-    };
-    let is_new = |volume: &Volume| !volume.is_from_snapshot && now < volume.created + FIRST_START_WITHIN;
     let volumes = inventory.volumes.iter().filter(|volume| has_etcd_tag(&volume.tags)).collect_vec();
     let Some(created_at) = volumes.iter().map(|volume| volume.created).min() else { return false };
     // An etcd cluster that was added later waits for a rolling update.
@@ -177,8 +168,9 @@ fn awaits_first_start(situation: &Situation, now: Timestamp) -> bool {
         is_optional(&store.etcd_cluster)
             && volumes.iter().all(|volume| !is_own(volume) || volume.created > created_at + TAKEN_TOGETHER)
     };
-    inventory.state_store.backup_stores.iter().any(|store| is_unused(store) && !was_added(store))
-        && volumes.iter().copied().all(is_new)
+    let is_unstarted =
+        |store: &BackupStore| store.is_unused() && store.awaits_first_start(volumes.iter().copied(), now);
+    inventory.state_store.backup_stores.iter().any(|store| is_unstarted(store) && !was_added(store))
 }
 
 /// Whether the oldest snapshot of a cluster that was never restored is a copy, as DLM makes them for a second Region.

@@ -2,7 +2,7 @@
 //!
 //! It is held if it knows a way to better data, or says that the cluster may not start.
 
-use etcd_backup_core::backup::{Backup, BackupWarning, Backups, STALE_AFTER, Source, TAKEN_TOGETHER};
+use etcd_backup_core::backup::{Backup, BackupSource, BackupWarning, Backups, STALE_AFTER, TAKEN_TOGETHER};
 use etcd_backup_core::cluster::SnapshotState::Pending;
 use etcd_backup_core::cluster::is_quorum;
 use etcd_backup_core::health::Health;
@@ -191,7 +191,7 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     };
     // Of a blank volume that was deleted again, only this shows: it has followed another one since, and not by a restore.
     let was_blank = |one: &Backup| {
-        matches!(&one.source, Source::Volume(id) if situation.inventory.volume(id).is_none())
+        matches!(&one.source, BackupSource::Volume(id) if situation.inventory.volume(id).is_none())
             && backups.all.iter().any(|other| other.member == one.member && other.source != one.source)
             && backups.all.iter().all(|other| other.source != one.source || other.at > plan.backup.at)
             && !backups.is_restored_between(&plan.backup, one)
@@ -206,7 +206,7 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
 
 /// Whether a snapshot is of a volume that kops has created blank since that time. It never had the data.
 fn is_of_later_blank(backup: &Backup, since: Timestamp, situation: &Situation) -> bool {
-    let Source::Volume(id) = &backup.source else { return false };
+    let BackupSource::Volume(id) = &backup.source else { return false };
     situation.inventory.volume(id).is_some_and(|volume| !volume.is_from_snapshot && volume.created >= since)
 }
 

@@ -3,7 +3,7 @@
 use etcd_backup_aws::Aws;
 use etcd_backup_backups::select::{Choice, choose, from_file, pick, rollback};
 use etcd_backup_backups::{Catalog, OpenBackup, eligible, state_store};
-use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, BackupWarning, Next, Source};
+use etcd_backup_core::backup::{Accepted, Backup, BackupError, BackupMetadata, BackupSource, BackupWarning, Next};
 use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::event::Event;
 use etcd_backup_core::ids::MAIN;
@@ -34,7 +34,7 @@ pub(super) async fn read(
     // After a failed download, `read` may have an older backup, or a false `NoBackup`. If it has one of kops, that was
     // read before the failure, and another attempt might not get it again.
     let is_of_kops =
-        matches!(&read, Ok((DataSource::Backup(backup, _), ..)) if backup.base().source == Source::StateStore);
+        matches!(&read, Ok((DataSource::Backup(backup, _), ..)) if backup.base().source == BackupSource::StateStore);
     if awaits_download
         && !is_of_kops
         && let Some(error) = catalog.state_store.outage()
@@ -107,7 +107,7 @@ async fn watched_source(
 /// Fails if kops's backups show a loss. While EBS is down, they can't show that a restore would work.
 async fn doubt_without_snapshots(catalog: &mut Catalog<'_>) -> Result<(), BackupError> {
     let backups = &catalog.backups;
-    catalog.backups = backups.filter(|backup| backup.source == Source::StateStore || !backups.is_unread(backup));
+    catalog.backups = backups.filter(|backup| backup.source == BackupSource::StateStore || !backups.is_unread(backup));
     match pick(catalog).await {
         Err(loss @ BackupError::Doubtful(_)) => Err(loss),
         _ => Ok(()),

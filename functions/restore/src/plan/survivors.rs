@@ -1,6 +1,6 @@
 //! Finds out whether the backups have all data of the volumes that are left after the loss of a quorum.
 
-use etcd_backup_core::backup::{Backup, RENEWED_WITHIN, Source};
+use etcd_backup_core::backup::{Backup, BackupSource, RENEWED_WITHIN};
 use etcd_backup_core::health::Health;
 use etcd_backup_core::ids::VolumeId;
 use etcd_backup_core::restore::Plan;
@@ -52,5 +52,5 @@ fn stopped_by(plan: &Plan, situation: &Situation, survivors: &[&VolumeId]) -> Op
 }
 
 fn is_of(backup: &Backup, volume: &VolumeId) -> bool {
-    matches!(&backup.source, Source::Volume(id) if id == volume)
+    matches!(&backup.source, BackupSource::Volume(id) if id == volume)
 }

@@ -1,6 +1,6 @@
 //! Each case changes the healthy example cluster, and looks at one part of the plan.
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, BackupWarning, Fault, NoReplay, Source, Verification};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, BackupWarning, Fault, NoReplay, Verification};
 use etcd_backup_core::cluster::tags::NAME;
 use etcd_backup_core::cluster::{Encryption, SnapshotState};
 use etcd_backup_core::error::AwsError;
@@ -165,7 +165,8 @@ fn newer_backups_that_cannot_be_used_hold_a_plan() {
                 "+" => Some((id.clone(), Verification::Good(BackupMetadata::default()))),
                 _ => None,
             });
-            let (source, member) = (Source::Volume(format!("main-{who}").into()), Some(who.replace('n', "a").into()));
+            let (source, member) =
+                (BackupSource::Volume(format!("main-{who}").into()), Some(who.replace('n', "a").into()));
             situation.backups.add(vec![Backup { id, at: time(at), source, member, is_pending: false }]);
         }
     }
@@ -197,7 +198,8 @@ fn a_survivor_needs_a_snapshot_from_after_etcd_stopped() {
                 situation.inventory.volumes[0].attachment.as_mut().unwrap().since = time(at);
                 continue;
             }
-            let source = if who == "k" { Source::StateStore } else { Source::Volume(format!("main-{who}").into()) };
+            let source =
+                if who == "k" { BackupSource::StateStore } else { BackupSource::Volume(format!("main-{who}").into()) };
             let id = BackupId::Snapshot(step.into());
             let found = match data {
                 "?" => None,
@@ -356,6 +358,23 @@ fn a_plan_takes_over_the_volumes_of_an_unfinished_restore() {
     // The original comes first, also after it was untagged.
     assert_snapshot!(plan(old, |c, _| { c.volumes[0].tags.retain(|key, _| key == NAME); c.volumes.insert(0, named) }), @"main-a new-a ! TakesOver:r-1");
     assert_snapshot!(plan(old, |c, _| c.volumes.push(volume("other", member_tags("main", "a")))), @"MemberDuplicated");
+}
+
+#[test]
+fn a_cluster_counts_as_already_restored_until_it_is_lost_again() {
+    let restored = |change: fn(&mut Inventory)| {
+        let is_told =
+            |plan: &Plan| plan.warnings.iter().any(|it| matches!(it, Warning::AlreadyRestored(..))).to_string();
+        let found = plan(is_told, |c, _| {
+            c.volumes.iter_mut().for_each(|one| (one.is_from_snapshot, one.created) = (true, time("06:30")));
+            change(c);
+        });
+        found.starts_with("true")
+    };
+    assert!(restored(|_| {}) && restored(|c| c.lose("main-a")));
+    assert!(!restored(|c| c.volumes.retain(|one| !["main-a", "main-b"].contains(&one.id.as_str()))));
+    assert!(!restored(|c| c.lose("main")));
+    assert!(!restored(|c| c.volumes.push(volume("new-a", restore_tags("r-1", "07:00", "a")))));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! nodes.
 
 use etcd_backup_core::advice::Advice;
-use etcd_backup_core::backup::{BackupMetadata, Source};
+use etcd_backup_core::backup::{BackupMetadata, BackupSource};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::format::{count, duration, list, reported, sanitize, to_the_second, utc, with_age};
 use etcd_backup_core::ids::{EtcdClusterName, MAIN};
@@ -177,10 +177,10 @@ fn account_row(report: Report) -> Row {
 fn backup_row(plan: &Plan, time: &str) -> Row {
     let id = &plan.backup.id;
     let source = match &plan.backup.source {
-        Source::Volume(_) => format!("snapshot {id}"),
-        Source::StateStore => format!("by kops ({id})"),
-        Source::File => format!("file {}", sanitize(&id.to_string())),
-        Source::Replay { log, .. } => format!("replayed from {id} with the log in {}", log.id),
+        BackupSource::Volume(_) => format!("snapshot {id}"),
+        BackupSource::StateStore => format!("by kops ({id})"),
+        BackupSource::File => format!("file {}", sanitize(&id.to_string())),
+        BackupSource::Replay { log, .. } => format!("replayed from {id} with the log in {}", log.id),
     };
     ("Backup", format!("{time}, {source}"))
 }

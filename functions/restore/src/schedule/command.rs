@@ -1,7 +1,7 @@
 //! Follows a command of `etcd-manager-ctl` that waits in the state store, to see whether it sets etcd back.
 
 use etcd_backup_backups::Catalog;
-use etcd_backup_core::backup::{Backup, Backups, Source};
+use etcd_backup_core::backup::{Backup, BackupSource, Backups};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::restore::Problem;
@@ -58,7 +58,7 @@ enum Judged {
 
 /// Compares the revisions in kops's backups, from the last one before the command could be applied.
 fn judge(backups: &Backups, seen_at: Timestamp, gone_at: Timestamp) -> Judged {
-    let of_kops = backups.all.iter().filter(|one| one.source == Source::StateStore);
+    let of_kops = backups.all.iter().filter(|one| one.source == BackupSource::StateStore);
     let usable = of_kops.filter(|one| backups.is_unread(one) || backups.metadata(one).is_some());
     let mut last: Option<(&Backup, u64)> = None;
     for backup in usable.take_while_inclusive(|one| one.at > seen_at).collect_vec().into_iter().rev() {
@@ -98,7 +98,7 @@ mod tests {
                 let good =
                     |revision| (id.clone(), Verification::Good(BackupMetadata { revision, ..Default::default() }));
                 backups.known.extend(revision.parse().ok().map(good));
-                let source = Source::StateStore;
+                let source = BackupSource::StateStore;
                 backups.add(vec![Backup { id, at: at(number * 10), source, member: None, is_pending: false }]);
             }
             let found = match judge(&backups, at(15), at(25)) {

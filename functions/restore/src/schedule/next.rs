@@ -86,41 +86,98 @@ impl Work {
 
 /// The next work for a cluster. `None` if nothing is due.
 pub fn next(cluster: &ScheduledCluster, settings: &Settings, now: Timestamp) -> Option<Due> {
-    let ScheduledCluster { name, records, in_ec2, done, .. } = cluster;
-    let mut run = with_work(cluster, settings, now);
-    let is_free = !records.restores.latest().is_some_and(Restore::is_running) && !records.daily_run.is_leased(now);
-    let due_at = |job, run: &DailyRun| job_due_at(job, run, cluster, settings).filter(|at| is_free && *at <= now);
-    let may_do = |work| is_free && !done.contains(&work);
-    let others = Job::ALL.into_iter().filter(|job| *job != Job::Drill);
+    let look = Look { cluster, settings, now, run: with_work(cluster, settings, now) };
+    let mut due = (look.delete_records())
+        .or_else(|| look.attempt_job())
+        .or_else(|| look.look_for_backup())
+        .or_else(|| look.drop_jobs())
+        .or_else(|| look.follow_drill())
+        .or_else(|| look.attempt_drill())?;
+    if let Work::Attempt(job) = due.work {
+        due.run.jobs[job].begin(now);
+    }
+    Some(due)
+}
 
-    let (work, since) = if in_ec2.is_none()
-        && may_do(Work::DeleteRecords)
-        && expire_at(records).is_some_and(|at| at < now)
-    {
-        (Work::DeleteRecords, now)
-    } else if let Some(since) = others.clone().filter_map(|job| due_at(job, &run)).min() {
-        if let Some(in_ec2) = in_ec2.as_ref().filter(|_| !cluster.has_begun_jobs()) {
-            in_ec2.note(&mut run, now);
+/// A cluster at one moment. Each step returns `None` unless its work is due.
+struct Look<'a> {
+    cluster: &'a ScheduledCluster,
+    settings: &'a Settings,
+    now: Timestamp,
+    run: DailyRun,
+}
+
+impl Look<'_> {
+    fn delete_records(&self) -> Option<Due> {
+        let is_expired =
+            self.cluster.in_ec2.is_none() && expire_at(&self.cluster.records).is_some_and(|at| at < self.now);
+        (is_expired && self.may_do(Work::DeleteRecords)).then(|| self.due(Work::DeleteRecords, self.now))
+    }
+
+    /// The first of the jobs that are due, apart from the drill.
+    fn attempt_job(&self) -> Option<Due> {
+        let ScheduledCluster { records, in_ec2, .. } = self.cluster;
+        let mut jobs = Job::ALL.into_iter().filter(|job| *job != Job::Drill);
+        let since = jobs.clone().filter_map(|job| self.due_at(job, &self.run)).min()?;
+        let run = self.run_with_ec2();
+        let job = jobs.find(|job| self.due_at(*job, &run).is_some())?;
+        let since = in_ec2.as_ref().map_or(since, |in_ec2| since.min(run_at(records, in_ec2, self.settings)));
+        Some(Due { work: Work::Attempt(job), since, run })
+    }
+
+    fn look_for_backup(&self) -> Option<Due> {
+        let ScheduledCluster { name, records, in_ec2, done, .. } = self.cluster;
+        let is_due = done.is_empty() && self.is_free() && awaits_backup(name, records, in_ec2.as_ref()?, self.now);
+        is_due.then(|| self.due(Work::LookForBackup, self.now))
+    }
+
+    fn drop_jobs(&self) -> Option<Due> {
+        let has_less_work = self.cluster.in_ec2.is_none() && *self.cluster.records.daily_run.latest()? != self.run;
+        (has_less_work && self.may_do(Work::DropJobs)).then(|| self.due(Work::DropJobs, self.now))
+    }
+
+    /// A drill that has begun comes before those of all other clusters.
+    fn follow_drill(&self) -> Option<Due> {
+        let is_due =
+            self.cluster.records.drills.needs_work(self.now) && !self.cluster.done.contains(&Work::FollowDrill);
+        is_due.then(|| self.due(Work::FollowDrill, Timestamp::MIN))
+    }
+
+    fn attempt_drill(&self) -> Option<Due> {
+        let since = self.due_at(Job::Drill, &self.run)?;
+        (!self.cluster.done.iter().any(|work| work.is_of_drill())).then(|| self.due(Work::Attempt(Job::Drill), since))
+    }
+
+    /// Before its first job, an invocation notes what EC2 shows. A cluster that seems down is read at once.
+    fn run_with_ec2(&self) -> DailyRun {
+        let mut run = self.run.clone();
+        if let Some(in_ec2) = self.cluster.in_ec2.as_ref().filter(|_| !self.cluster.has_begun_jobs()) {
+            in_ec2.note(&mut run, self.now);
             if in_ec2.seems_down(&run.listed_members) && run.jobs[Job::Read].failing_since.is_none() {
-                run.jobs[Job::Read].wanted_at = Some(now);
+                run.jobs[Job::Read].wanted_at = Some(self.now);
             }
         }
-        let job = others.into_iter().find(|job| due_at(*job, &run).is_some())?;
-        (Work::Attempt(job), in_ec2.as_ref().map_or(since, |in_ec2| since.min(run_at(records, in_ec2, settings))))
-    } else if done.is_empty() && is_free && in_ec2.as_ref().is_some_and(|it| awaits_backup(name, records, it, now)) {
-        (Work::LookForBackup, now)
-    } else if in_ec2.is_none() && may_do(Work::DropJobs) && records.daily_run.latest().is_some_and(|it| *it != run) {
-        (Work::DropJobs, now)
-    } else if records.drills.needs_work(now) && !done.contains(&Work::FollowDrill) {
-        // A drill that has begun comes before all others.
-        (Work::FollowDrill, Timestamp::MIN)
-    } else {
-        (Work::Attempt(Job::Drill), due_at(Job::Drill, &run).filter(|_| !done.iter().any(|it| it.is_of_drill()))?)
-    };
-    if let Work::Attempt(job) = work {
-        run.jobs[job].begin(now);
+        run
     }
-    Some(Due { work, since, run })
+
+    /// Whether neither a restore nor another invocation works on the cluster.
+    fn is_free(&self) -> bool {
+        let records = &self.cluster.records;
+        !records.restores.latest().is_some_and(Restore::is_running) && !records.daily_run.is_leased(self.now)
+    }
+
+    fn may_do(&self, work: Work) -> bool {
+        self.is_free() && !self.cluster.done.contains(&work)
+    }
+
+    /// Since when a job is due, if it may begin now.
+    fn due_at(&self, job: Job, run: &DailyRun) -> Option<Timestamp> {
+        job_due_at(job, run, self.cluster, self.settings).filter(|at| self.is_free() && *at <= self.now)
+    }
+
+    fn due(&self, work: Work, since: Timestamp) -> Due {
+        Due { work, since, run: self.run.clone() }
+    }
 }
 
 /// Notes the end of an attempt, and what follows from it for the other jobs.

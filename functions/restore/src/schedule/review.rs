@@ -5,16 +5,14 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::ids::MAIN;
 use etcd_backup_core::restore::{Check, Problem};
 use etcd_backup_core::schedule::{DailyRun, Job};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 
-use super::ec2::{ClusterInEc2, unknown_restore_started_at};
+use super::ec2::unknown_restore_started_at;
 use super::next::ScheduledCluster;
 use super::{command, log_failure};
 use crate::context::Context;
+use crate::stale::{Sign, is_stale};
 use crate::{keysets, plan};
-
-/// If the evidence hasn't come within this time, only the daily runs go on looking for it.
-const EVIDENCE_AWAITED: SignedDuration = SignedDuration::from_hours(24);
 
 /// Returns whether the cluster needs a new check.
 pub async fn run(context: Context<'_>, cluster: &ScheduledCluster, run: &mut DailyRun) -> bool {
@@ -26,7 +24,7 @@ pub async fn run(context: Context<'_>, cluster: &ScheduledCluster, run: &mut Dai
     if is_checked && !matches!(check.outcome, Err(Problem::StateStore(_))) && run.command.is_none() {
         return false;
     }
-    let store = state_store::read(context.aws, context.settings, name).await;
+    let store = state_store::list(context.aws, context.settings, name).await;
     let (etcd, main) = (Cluster::find(name, &in_ec2.volumes, []), store.backup_store(&MAIN.into()));
     if let Some(main) = main {
         let followed = command::follow(context, name, records.command(&etcd), main.has_command());
@@ -38,18 +36,8 @@ pub async fn run(context: Context<'_>, cluster: &ScheduledCluster, run: &mut Dai
     keysets::note(context, name, &records.keysets(&etcd), &store).await;
     let created_at = main.and_then(|main| main.created_at).max(etcd.created_blank_at());
     let began_anew_at = created_at.max(unknown_restore_started_at(name, records, in_ec2));
-    lacks_evidence(check, in_ec2, began_anew_at, Timestamp::now()) || is_solved(context, check).await
-}
-
-/// Whether a newer backup may settle what a check could not.
-///
-/// `began_anew_at` is when etcd-manager has created a new etcd, or somebody has restored data that the stack doesn't know.
-pub fn lacks_evidence(check: &Check, in_ec2: &ClusterInEc2, began_anew_at: Option<Timestamp>, now: Timestamp) -> bool {
-    let is_recent = |time: Timestamp| now < time + EVIDENCE_AWAITED;
-    let has_unfilled_member = check.outcome.as_ref().is_ok_and(|plan| plan.has_unfilled_member);
-    has_unfilled_member && in_ec2.volumes.iter().any(|volume| is_recent(volume.created))
-        || in_ec2.other_created_at.is_some_and(|at| is_recent(at) && (has_unfilled_member || check.began_at < at))
-        || began_anew_at.is_some_and(|at| is_recent(at) && !check.covers(at))
+    let sign = Sign::Changes { volumes: &in_ec2.volumes, other_created_at: in_ec2.other_created_at, began_anew_at };
+    is_stale(check, sign, Timestamp::now()) || is_solved(context, check).await
 }
 
 /// Whether a check has failed for another cause than its backups, and that cause is gone.

@@ -10,10 +10,10 @@ use etcd_backup_core::settings::Settings;
 
 use super::ec2::ClusterInEc2;
 use super::next::Ended;
-use super::review::lacks_evidence;
 use super::*;
 use crate::example::{self, time};
 use crate::plan::decide;
+use crate::stale::{Sign, is_stale};
 
 const MINUTE: SignedDuration = SignedDuration::from_mins(1);
 const DAY: SignedDuration = SignedDuration::from_hours(24);
@@ -320,9 +320,12 @@ fn a_review_asks_for_a_check_until_a_backup_shows_a_new_etcd_or_member() {
         let mut plan = Plan { has_unfilled_member, ..plan() };
         plan.data.as_mut().unwrap().metadata.data_at = plan.backup.at;
         let check = Check { event: example::event(), began_at: time("07:00"), outcome: Ok(plan) };
-        let in_ec2 =
-            ClusterInEc2 { other_created_at: other_created_at.map(time), ..Example::new().cluster.in_ec2.unwrap() };
-        let found = lacks_evidence(&check, &in_ec2, began_anew_at.map(time), now);
+        let sign = Sign::Changes {
+            volumes: &Example::new().cluster.in_ec2.unwrap().volumes,
+            other_created_at: other_created_at.map(time),
+            began_anew_at: began_anew_at.map(time),
+        };
+        let found = is_stale(&check, sign, now);
         assert_eq!(found, expected, "{began_anew_at:?} {other_created_at:?} {has_unfilled_member} {now}");
     }
 }

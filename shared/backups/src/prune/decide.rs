@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Next, RENEWED_WITHIN, Source};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, Backups, Next, RENEWED_WITHIN};
 use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_MEMBER, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
 use etcd_backup_core::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
@@ -357,7 +357,7 @@ fn last_with_data<'a>(snapshots: impl Iterator<Item = &'a Snapshot>, facts: &Fac
     let completed = snapshots.filter(|one| one.may_be_of_main() && one.state == SnapshotState::Completed);
     let undamaged = completed.map(Backup::of_snapshot).filter(|one| !facts.backups.is_damaged(one));
     let last = undamaged.sorted_by_key(|one| Reverse(one.at)).unique_by(|one| one.source.clone());
-    let is_in_use = |one: &Backup| matches!((&facts.state, &one.source), (ClusterState::InUse { volumes, .. }, Source::Volume(id)) if volumes.contains(id));
+    let is_in_use = |one: &Backup| matches!((&facts.state, &one.source), (ClusterState::InUse { volumes, .. }, BackupSource::Volume(id)) if volumes.contains(id));
     last.map(|one| facts.chosen.filter(|_| is_in_use(&one)).cloned().unwrap_or(one)).collect()
 }
 
@@ -409,7 +409,7 @@ fn last_of_other_clusters(going: &Backups, present: &BackupMetadata) -> Vec<Back
 fn of_unreadable_volumes(going: &Backups, snapshots: &[Snapshot]) -> Vec<Resource> {
     let mut found = Vec::new();
     for backup in going.all.iter().filter(|backup| going.is_unreadable(backup)) {
-        if let Source::Volume(volume) = &backup.source {
+        if let BackupSource::Volume(volume) = &backup.source {
             let of_volume = snapshots.iter().filter(|snapshot| snapshot.volume_id == *volume);
             found.extend(of_volume.map(|snapshot| Resource::Snapshot(snapshot.id.clone())));
             found.push(Resource::Volume(volume.clone()));

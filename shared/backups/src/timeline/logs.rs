@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use etcd_backup_core::backup::{Backup, BackupError, NoReplay, Source, TAKEN_TOGETHER};
+use etcd_backup_core::backup::{Backup, BackupError, BackupSource, NoReplay, TAKEN_TOGETHER};
 use etcd_backup_core::ids::BackupId;
 use etcd_data::volume::first_log_index;
 use itertools::Itertools;
@@ -90,7 +90,7 @@ impl Logs {
 ///
 /// That of the base's own volume comes first. Of the others in a run, the last one has the most changes.
 fn of_each_volume<'a>(ahead: &'a VecDeque<Backup>, position: usize, base: &Backup) -> Vec<&'a Backup> {
-    let snapshots = ahead.iter().filter(|backup| matches!(backup.source, Source::Volume(_)));
+    let snapshots = ahead.iter().filter(|backup| matches!(backup.source, BackupSource::Volume(_)));
     let by_volume = snapshots.into_group_map_by(|snapshot| &snapshot.source);
     let mut logs = by_volume.values().filter_map(|snapshots| snapshots.get(position).copied()).collect_vec();
     logs.sort_by_key(|log| (log.at, &log.id));

@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 
 use super::accepted::Accepted;
 use super::selection::{Backups, TAKEN_TOGETHER};
-use super::{Backup, BackupMetadata, Source};
+use super::{Backup, BackupMetadata, BackupSource};
 use crate::cluster::{Cluster, is_quorum};
 use crate::ids::MAIN;
 use crate::state_store::StateStore;
@@ -36,8 +36,7 @@ impl Backup {
     ///
     /// If so, the first check doesn't accept that cluster, and the audit reports no loss. With a looser rule, the check
     /// would accept no cluster after a loss, and a later check would accept an empty etcd.
-    /// Tests: `test_a_loss_from_before_the_stack_stays_critical_when_an_empty_etcd_starts`,
-    /// `blank_volumes_took_the_place_of_those_with_the_data`.
+    /// Test: `blank_volumes_took_the_place_of_those_with_the_data`.
     pub fn is_from_before_name_reuse(&self, etcd: &Cluster, state_store: &StateStore) -> bool {
         let Some(blank_at) = etcd.created_blank_at() else {
             return false;
@@ -160,14 +159,14 @@ impl Backups {
     /// kops's newest backup and the newest snapshot, if the state store seems to be that of another cluster.
     ///
     /// Then no snapshot has the cluster of kops's backups, although one etcd has made those before and after a snapshot.
-    /// Test: `test_the_state_store_of_another_cluster_with_the_same_name`.
     ///
     /// # Errors
     ///
     /// The snapshot that must be read to know it.
     pub fn disagreeing_sources(&self) -> Result<Option<(&Backup, &Backup)>, &Backup> {
         let good = self.good().filter(|(backup, _)| Some(backup.at) > self.deleted_at());
-        let (of_kops, snapshots): (Vec<_>, Vec<_>) = good.partition(|(backup, _)| backup.source == Source::StateStore);
+        let (of_kops, snapshots): (Vec<_>, Vec<_>) =
+            good.partition(|(backup, _)| backup.source == BackupSource::StateStore);
         let (Some(&(newest, own)), Some(&(snapshot, _))) = (of_kops.first(), snapshots.first()) else {
             return Ok(None);
         };
@@ -178,7 +177,7 @@ impl Backups {
         let first = of_kops.iter().rfind(|(_, data)| data.is_same_etcd(own) && !is_other(data));
         let span = first.map_or(newest.at, |(first, _)| first.at)..newest.at;
         let is_meanwhile = |one: &&Backup| {
-            one.source != Source::StateStore && span.contains(&one.at) && !self.is_restored_between(one, newest)
+            one.source != BackupSource::StateStore && span.contains(&one.at) && !self.is_restored_between(one, newest)
         };
         match self.all.iter().find(|one| is_meanwhile(one) && !one.is_pending) {
             _ if snapshots.iter().any(|(one, _)| is_meanwhile(one)) => Ok(Some((newest, snapshot))),

@@ -65,7 +65,7 @@ mod tests {
     use jiff::{SignedDuration, Timestamp};
 
     use super::*;
-    use crate::backup::Source;
+    use crate::backup::BackupSource;
 
     /// Each word is a backup, oldest first, with the minutes since the Leases stopped and its revision. `?` is unread.
     fn judged(words: &str) -> String {
@@ -78,7 +78,7 @@ mod tests {
             backups
                 .known
                 .extend(revision.parse().ok().map(|revision| (id.clone(), Verification::Good(data(revision)))));
-            backups.add(vec![Backup { id, at, source: Source::StateStore, member: None, is_pending: false }]);
+            backups.add(vec![Backup { id, at, source: BackupSource::StateStore, member: None, is_pending: false }]);
         }
         match backups.mark_dead_leases(&backups.all[0].clone()) {
             Ok(marked) => format!("{} dead", marked.len()),

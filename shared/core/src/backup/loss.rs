@@ -6,7 +6,7 @@ use itertools::Itertools;
 use jiff::Timestamp;
 
 use super::selection::Backups;
-use super::{Backup, Reason, STALE_AFTER, Source, Verification};
+use super::{Backup, BackupSource, Reason, STALE_AFTER, Verification};
 use crate::advice::{Advice, advice};
 use crate::cluster::is_quorum;
 use crate::format::utc;
@@ -48,10 +48,11 @@ impl Backups {
         let voters = self.voters(accepted.data.iter().flat_map(|data| &data.members));
         let of_voters = telling.clone().filter(|one| one.member.as_deref().is_some_and(|name| voters.contains(name)));
         let of_members = of_voters.unique_by(|one| &one.member).collect_vec();
-        let of_kops = telling.into_iter().find(|one| one.source == Source::StateStore);
+        let of_kops = telling.into_iter().find(|one| one.source == BackupSource::StateStore);
 
         // While kops makes backups, they are never much older than a snapshot.
-        let last_of_kops = all.into_iter().find(|one| one.source == Source::StateStore).map(|one| one.at + STALE_AFTER);
+        let last_of_kops =
+            all.into_iter().find(|one| one.source == BackupSource::StateStore).map(|one| one.at + STALE_AFTER);
         let served_since = of_members.iter().filter(|one| served_until(one) > last_of_kops).count();
         let by_kops = of_kops.filter(is_lost).filter(|_| !is_quorum(served_since, voters.len()));
         let lost = of_members.into_iter().filter(is_lost).collect_vec();
@@ -89,7 +90,7 @@ impl Backups {
             }
             _ => None,
         };
-        let is_listed = self.all.iter().any(|one| one.source == Source::StateStore);
+        let is_listed = self.all.iter().any(|one| one.source == BackupSource::StateStore);
         self.known.keys().rev().take_while(|_| !is_listed).filter_map(with_time).collect()
     }
 }

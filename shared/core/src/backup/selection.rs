@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::accepted::Accepted;
-use super::{Backup, BackupMetadata, RENEWED_WITHIN, Reason, Source, Unusable, Verification};
+use super::{Backup, BackupMetadata, BackupSource, RENEWED_WITHIN, Reason, Unusable, Verification};
 use crate::cluster::Cluster;
 use crate::ids::BackupId;
 
 /// A faulty copy loses against a sound one that is at most this much older. Without a limit, one broken object
-/// could cost days of changes. Test: `test_a_faulty_copy_is_a_warning_if_the_sound_ones_are_much_older`.
+/// could cost days of changes.
 const SOUND_WITHIN: SignedDuration = SignedDuration::from_hours(1);
 /// Snapshots of different volumes within this time are from the same run. They don't start in the same second, and
 /// this is half of DLM's shortest interval. Test: `each_day_one_good_snapshot_is_locked`.
@@ -140,7 +140,6 @@ impl Backups {
         let mut sound = candidates.to_vec();
         sound.retain(|(_, metadata)| metadata.fault.is_none());
         // The clock of any one member may be wrong, so the times don't choose among the sound ones.
-        // Test: `test_the_sound_copies_that_replace_a_faulty_one_are_compared_by_revision`.
         let time = |copies: &[Candidate]| copies.iter().map(|(backup, data)| self.changed_at(backup, data)).max();
         let is_recent = time(&sound)? + SOUND_WITHIN >= time(candidates)?;
         if is_recent { with_newest_data(&sound) } else { None }
@@ -163,7 +162,7 @@ impl Backups {
     pub(super) fn candidates(&self) -> Result<Vec<Candidate<'_>>, &Backup> {
         // Later entries replace earlier ones, so this has the oldest backup of each source.
         let source_began_at = BTreeMap::from_iter(self.all.iter().map(|one| (&one.source, one.at)));
-        let mut failures: BTreeMap<&Source, usize> = BTreeMap::new();
+        let mut failures: BTreeMap<&BackupSource, usize> = BTreeMap::new();
         let mut candidates: Vec<Candidate> = Vec::new();
         for backup in &self.all {
             let failures = failures.entry(&backup.source).or_default();

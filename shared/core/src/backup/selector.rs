@@ -14,7 +14,7 @@ const AHEAD_MAX: SignedDuration = SignedDuration::from_mins(1);
 /// Checks the time whose state a person asks for.
 ///
 /// East of UTC, the local time of an accident is in the future. It would choose the newest backup, which has the
-/// accident. Test: `test_a_time_in_the_future_is_refused_before_anything_is_read`.
+/// accident.
 ///
 /// # Errors
 ///

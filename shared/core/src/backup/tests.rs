@@ -45,7 +45,7 @@ fn backups(sources: &str) -> Backups {
             };
             known.extend(verification.map(|verification| (id.clone(), verification)));
             let member = Some(source.to_string().into());
-            let source = Source::Volume(source.to_string().into());
+            let source = BackupSource::Volume(source.to_string().into());
             let is_pending = backup == 'p';
             all.push(Backup { id, at, source, member, is_pending });
         }
@@ -288,7 +288,7 @@ fn the_data_is_lost_if_kops_or_most_members_show_that() {
     let of = |sources: &str, days| {
         let mut backups = with_accepted(sources, "A", days);
         for one in backups.all.iter_mut().filter(|one| one.member.as_deref() == Some("0")) {
-            (one.source, one.member) = (Source::StateStore, None);
+            (one.source, one.member) = (BackupSource::StateStore, None);
         }
         backups
     };

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::selector::{Request, Selector};
-use super::{Backup, Fault, Source, Unusable};
+use super::{Backup, BackupSource, Fault, Unusable};
 use crate::advice::{Advice, advice};
 use crate::format::{Truncated, list};
 use crate::ids::{BackupId, ClusterName};
@@ -185,7 +185,7 @@ impl Doubtful {
                     .and(
                         [&self.backup, other]
                             .iter()
-                            .any(|one| one.source == Source::StateStore)
+                            .any(|one| one.source == BackupSource::StateStore)
                             .then_some("Check that the state store isn't that of another cluster with this name."),
                     )
                     .and("To use the second one:")

@@ -51,7 +51,6 @@ impl Policies {
     /// The snapshots that DLM has passed over, as it does if one is still locked when its retention ends.
     ///
     /// The age alone doesn't show that, because a policy that has stopped keeps its last snapshots.
-    /// Test: `test_it_deletes_what_was_locked_when_the_retention_was_lowered`.
     fn skipped<'a>(&self, snapshots: &'a [Snapshot]) -> HashSet<&'a SnapshotId> {
         let mut skipped = HashSet::new();
         let Some(policy) = self.ours.first() else { return skipped };

@@ -16,7 +16,9 @@ pub fn unread_replacements(etcd: &Cluster, backups: &Backups) -> Vec<Backup> {
 }
 
 pub(super) fn evidence(key: &MemberKey, volume: &Volume, etcd: &Cluster, backups: &Backups) -> Evidence {
-    let has_database = |one: Backup| backups.lacks_kubernetes(&one) || backups.metadata(&one).is_some();
+    let has_database = |one: Backup| {
+        backups.lacks_kubernetes(&one) || backups.is_quarantined(&one) || backups.metadata(&one).is_some()
+    };
     let is_still_blank = |one: Backup| one.at >= volume.created + FILLED_WITHIN && backups.is_damaged(&one);
     if !is_replacement(key, volume, etcd) || snapshots_of(key, volume, etcd).any(has_database) {
         Evidence::HasData

@@ -34,7 +34,7 @@ fn state(members: &str) -> ClusterState {
             ];
             let hours = if is("Gm") { 1 } else { letter.to_digit(10).unwrap_or(1000) };
             if is("GSs") {
-                let source = Source::Volume(id.clone());
+                let source = BackupSource::Volume(id.clone());
                 let id = BackupId::Snapshot(id.as_str().into());
                 let member_ids = if is("s") { vec![1] } else { vec![1, 2, 3] };
                 let metadata = BackupMetadata { member_ids, ..BackupMetadata::default() };
@@ -166,7 +166,8 @@ fn only_evidence_shows_that_a_volume_is_filled() {
                 _ => None,
             };
             backups.known.extend(found.map(|found| (id.clone(), found)));
-            let source = if "kKu".contains(letter) { Source::StateStore } else { Source::Volume("b".into()) };
+            let source =
+                if "kKu".contains(letter) { BackupSource::StateStore } else { BackupSource::Volume("b".into()) };
             backups.add(vec![Backup { id, at: NOW - hours.hours(), source, member: None, is_pending: false }]);
         }
         let health = health_with(&volumes, &backups, &StateStore::default());
@@ -181,7 +182,7 @@ fn only_evidence_shows_that_a_volume_is_filled() {
         let (id, at) = (BackupId::Snapshot("blank".into()), volumes[1].created + minutes.minutes());
         let mut backups = Backups::default();
         backups.known.insert(id.clone(), Verification::Damaged("It is blank.".to_owned().into()));
-        backups.add(vec![Backup { id, at, source: Source::Volume("b".into()), member: None, is_pending: false }]);
+        backups.add(vec![Backup { id, at, source: BackupSource::Volume("b".into()), member: None, is_pending: false }]);
         let health = health_with(&volumes, &backups, &StateStore::default());
         assert_eq!(health.members(&MAIN.into())[1].filling, filling, "{hours} {minutes}");
     }
@@ -269,7 +270,7 @@ fn a_cluster_is_never_lost_whichever_tags_its_attached_volumes_lack() {
             attached(member, tags.map(|(key, value)| (key.to_owned(), value)).collect())
         });
         for volume in volumes.iter().filter(|_| has_snapshots) {
-            let (id, source) = (BackupId::Snapshot(volume.id.as_str().into()), Source::Volume(volume.id.clone()));
+            let (id, source) = (BackupId::Snapshot(volume.id.as_str().into()), BackupSource::Volume(volume.id.clone()));
             backups.add(vec![Backup { id, at: NOW, source, member: None, is_pending: false }]);
         }
         let state = state_with(&volumes, &backups);

@@ -335,7 +335,6 @@ fn offer_other_backup(event: &Event, shell: &Shell) -> Advice {
 fn offer_copy(why: &NoBackup, event: &Event, shell: &Shell) -> Advice {
     let copy = Event { copy: true, backup: event.named_restore().and(event.backup.clone()), ..event.clone() };
     // The snapshot of a blank volume counts as damaged until protokube has started etcd on it.
-    // Test: `test_after_blank_volumes_the_advice_brings_the_data_back`.
     let may_be_empty = event.wants_newest() && (why.is_protokube || why.unusable.has_damaged());
     let add_time = "If etcd has started on blank volumes, the newest snapshots are empty. Then add --at with a time \
                     before that to the command below.";

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
-use crate::cluster::CLOCK_SKEW_MAX;
+use crate::cluster::{CLOCK_SKEW_MAX, Volume};
 use crate::day::day_of;
 use crate::format::sanitize;
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
@@ -35,6 +35,8 @@ const COMMAND: &str = "/_command.json";
 pub const COMMAND_WAITS: &str = "CommandWaits";
 /// That of an etcd cluster that only lacks [`CREATED`].
 pub const CREATED_MISSING: &str = "CreatedMissing";
+/// etcd has started within this time after kops has created a cluster, even if somebody had to correct the spec.
+const FIRST_START_WITHIN: SignedDuration = SignedDuration::from_hours(24);
 /// How many waiting commands a message deletes. If there are more, the next message has them.
 const COMMANDS_MAX: usize = 10;
 
@@ -117,10 +119,20 @@ impl BackupStore {
     /// `main` has the data, so this is never assumed of it. A running etcd whose `backupStore` was moved has the same
     /// files, which only its volumes tell apart.
     pub fn has_never_run(&self) -> bool {
-        !self.etcd_cluster.is_main()
-            && self.files.contains(SPEC)
-            && !self.files.contains(CREATED)
-            && self.backups().next().is_none()
+        !self.etcd_cluster.is_main() && self.is_unused()
+    }
+
+    /// Whether it has kops's file, and none of etcd-manager's.
+    pub fn is_unused(&self) -> bool {
+        self.files.contains(SPEC) && !self.files.contains(CREATED) && self.backups().next().is_none()
+    }
+
+    /// Whether kops has just created these volumes, and etcd-manager hasn't started this etcd cluster yet.
+    ///
+    /// An older cluster has the same files after a lifecycle rule has deleted the others. Waiting would empty its etcd.
+    pub fn awaits_first_start<'a>(&self, volumes: impl Iterator<Item = &'a Volume>, now: Timestamp) -> bool {
+        let created_at = volumes.map(|volume| (!volume.is_from_snapshot).then_some(volume.created)).min().flatten();
+        !self.files.contains(CREATED) && created_at.is_some_and(|at| now <= at + FIRST_START_WITHIN)
     }
 
     /// The complete backups. The newest is last.
@@ -241,12 +253,13 @@ impl BackupStoreProblem {
         let repair = self.repair(shell);
         match self.fault {
             Flaw::CommandWaits => advice!(
-                "If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, \
-                 it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the \
-                 newest backup from before the API server stopped answering."
+                "If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd, also on volumes \
+                 that were blank. Without the command, it would serve a half-filled etcd. So let it finish, or delete \
+                 the command and at once restore the newest backup from before the API server stopped answering. Name \
+                 that backup, because a later one may be half-filled."
             )
             .then(
-                "Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is \
+                "Deleting the command is safe if kubectl works, or if the etcd volumes are gone. If somebody is \
                  using etcd-manager-ctl, ask them first. This deletes it:",
             )
             .commands(self.script(self.commands.iter().map(|path| with_file(shell.s3("s3 rm"), path)).collect())),
@@ -295,7 +308,8 @@ impl BackupStoreProblem {
 
     /// Writes both control files. If [`SPEC`] existed without [`CREATED`], etcd-manager would empty etcd.
     fn repair(&self, shell: &Shell) -> Advice {
-        let mut steps = vec![write_created(shell), ShellCommand::new("sleep 60"), with_file(shell.s3("s3 ls"), CREATED)];
+        let mut steps =
+            vec![write_created(shell), ShellCommand::new("sleep 60"), with_file(shell.s3("s3 ls"), CREATED)];
         let and_then = if let Some(newest) = &self.newest_backup {
             let meta = with_file(shell.s3("s3 cp"), &format!("{}{BACKUP}", newest.id));
             steps.push(meta.words("- | jq -ce .clusterSpec").into_variable("SPEC"));
@@ -492,8 +506,8 @@ mod tests {
             store.files.insert(command.to_owned());
         }), @r#"
         A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data. It comes from etcd-manager-ctl, or from etcd-manager itself when etcd's version changes.
-        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering.
-        Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
+        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd, also on volumes that were blank. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering. Name that backup, because a later one may be half-filled.
+        Deleting the command is safe if kubectl works, or if the etcd volumes are gone. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
         "#);
@@ -502,8 +516,8 @@ mod tests {
             store.files.remove(SPEC);
         }), @r#"
         A command to restore a backup waits in the state store for main of k8s.mycompany.tld. etcd-manager applies it when its leader restarts, and overwrites newer data. It comes from etcd-manager-ctl, or from etcd-manager itself when etcd's version changes.
-        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering.
-        Deleting the command is safe if kubectl works, or if the etcd volumes are gone or blank. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
+        (prevents a restore) If kubectl gets no answer, etcd-manager may be copying that backup into a new etcd, also on volumes that were blank. Without the command, it would serve a half-filled etcd. So let it finish, or delete the command and at once restore the newest backup from before the API server stopped answering. Name that backup, because a later one may be half-filled.
+        Deleting the command is safe if kubectl works, or if the etcd volumes are gone. If somebody is using etcd-manager-ctl, ask them first. This deletes it:
         E=s3://my-kops-state/k8s.mycompany.tld/backups/etcd/main
         aws s3 rm "$E"/control/2026-11-20T15:02:11Z-000000/_command.json
 

@@ -11,7 +11,7 @@ use crate::memory::history::{End, Incident, Past};
 use crate::memory::journal::{IncidentEntry, was_open_on};
 
 /// What an audit knows of the incidents of a cluster, or of the account.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Incidents {
     pub past: Vec<Past>,
     pub open: Option<Incident>,

@@ -16,7 +16,7 @@ use crate::track::Context;
 use etcd_backup_core::day::day_of;
 
 /// A restore, and the last day that must have it.
-pub type Listed = (RestoreEntry, Date);
+pub type Dated = (RestoreEntry, Date);
 
 /// The restores in the records, and one that only the volumes show.
 ///
@@ -56,7 +56,7 @@ pub fn update<'a>(
     recorded: impl Iterator<Item = &'a RestoreEntry>,
     seen: Vec<RestoreEntry>,
     today: Date,
-) -> Vec<Listed> {
+) -> Vec<Dated> {
     let results = BTreeMap::from_iter(recorded.map(|one| (one.started_at, one.result)));
     let has_new_volumes = |one: &&RestoreEntry| matches!(one.result, RestoreResult::Done | RestoreResult::Unproven);
     let finished = Vec::from_iter(seen.iter().filter(has_new_volumes).map(|one| one.started_at));
@@ -73,7 +73,7 @@ pub fn update<'a>(
     listed.collect()
 }
 
-pub fn add_to_day(restores: &mut Vec<RestoreEntry>, all: &[Listed], day: Date) {
+pub fn add_to_day(restores: &mut Vec<RestoreEntry>, all: &[Dated], day: Date) {
     let of_day = all.iter().filter(|(one, until)| (day_of(one.started_at)..=*until).contains(&day));
     *restores = RestoreEntry::joined(restores.iter().chain(of_day.map(|(one, _)| one)));
 }

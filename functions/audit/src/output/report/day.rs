@@ -157,15 +157,6 @@ impl Day {
         let is_checked = entry.check == Some(Trial::Passed) || day == day_of(now);
         let is_proven =
             entry.was_restorable && is_checked && daily_run != DailyRun::Unknown && !of_account.is_unreadable;
-        let warnings = &entry.warnings | &of_account.warnings;
-        let verdict = match entry.presence {
-            Presence::Excluded => DayVerdict::Excluded,
-            Presence::Deleted => DayVerdict::Deleted,
-            Presence::Audited if !of_account.incidents.is_empty() => DayVerdict::Bad,
-            Presence::Audited if !is_proven => DayVerdict::Unproven,
-            Presence::Audited if warnings.is_empty() => DayVerdict::Good,
-            Presence::Audited => DayVerdict::Warning,
-        };
         let drills = entry.drills.iter().map(|(at, result)| Drill {
             started_at: *at,
             result: *result,
@@ -173,10 +164,10 @@ impl Day {
         });
         let (checked_backup, checked_backup_bytes) = entry.checked_backup.unzip();
         let (deletion_accepted_at, by) = entry.accepted_deletion.map(|deletion| (deletion.at, deletion.by)).unzip();
-        let judged = Self {
+        let row = Self {
             day,
             cluster,
-            verdict,
+            verdict: DayVerdict::NoRecord,
             state: Some(entry.presence),
             daily_run,
             runs_taken: Some(number(DailyRun::Taken)),
@@ -189,7 +180,7 @@ impl Day {
             incidents: entry.incidents.iter().map(ReportedIncident::new).collect(),
             clean_up_failure: entry.clean_up_failure,
             restores: entry.restores,
-            warnings,
+            warnings: &entry.warnings | &of_account.warnings,
             critical_findings: entry.criticals,
             snapshot_retention_days: entry.kept.snapshot_retention.and_then(in_days),
             kops_retention_days: entry.kept.kops_retention.and_then(in_days),
@@ -205,24 +196,32 @@ impl Day {
             deletion_accepted_by: by.flatten(),
             unrecorded_because: None,
         };
-        // The cluster may have been created again since.
-        let is_excused = |one: &ReportedIncident| deletion_accepted_at.is_some() && one.is_accepted_deletion();
-        let is_bad = judged.has_failure() || !judged.incidents.iter().all(is_excused);
-        if is_bad { Self { verdict: DayVerdict::Bad, ..judged } } else { judged }
+        Self { verdict: row.judge(is_proven, !of_account.incidents.is_empty()), ..row }
     }
 
-    /// Whether anything but an incident makes it bad.
-    fn has_failure(&self) -> bool {
-        self.daily_run == DailyRun::Missed
+    /// The deletion of a cluster makes no day bad if a person has accepted it, even if it was created again since.
+    fn judge(&self, is_proven: bool, has_incident_of_account: bool) -> DayVerdict {
+        let has_failure = self.daily_run == DailyRun::Missed
             || [self.check, self.drill].contains(&Some(Trial::Failed))
             || self.lost_snapshots > Some(0)
-            || !self.critical_findings.is_empty()
+            || !self.critical_findings.is_empty();
+        let was_deleted = self.state == Some(Presence::Deleted) || self.deletion_accepted_at.is_some();
+        let is_excused = |one: &ReportedIncident| was_deleted && one.is_accepted_deletion();
+        match self.state {
+            None => DayVerdict::NoRecord,
+            _ if has_failure || !self.incidents.iter().all(is_excused) => DayVerdict::Bad,
+            Some(Presence::Excluded) => DayVerdict::Excluded,
+            Some(Presence::Deleted) => DayVerdict::Deleted,
+            Some(Presence::Audited) if has_incident_of_account => DayVerdict::Bad,
+            Some(Presence::Audited) if !is_proven => DayVerdict::Unproven,
+            Some(Presence::Audited) if self.warnings.is_empty() => DayVerdict::Good,
+            Some(Presence::Audited) => DayVerdict::Warning,
+        }
     }
 
-    /// The deletion of a cluster makes no day bad if a person has accepted it, also on a later day.
+    /// Judges the day of a deleted cluster again, because a person may have accepted the deletion on a later day.
     pub(super) fn excuse_accepted_deletion(&mut self) {
-        let is_excused = !self.has_failure() && self.incidents.iter().all(ReportedIncident::is_accepted_deletion);
-        if self.state == Some(Presence::Deleted) && is_excused {
+        if self.state == Some(Presence::Deleted) && self.judge(false, false) == DayVerdict::Deleted {
             self.verdict = DayVerdict::Deleted;
             self.incidents.iter_mut().for_each(|one| one.title = Cause::ClusterDeleted.title(Severity::Critical));
         }

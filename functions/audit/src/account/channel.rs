@@ -3,12 +3,11 @@
 //! A topic that existed before the stack may only allow `Publish`, so a failed one is recorded as evidence.
 
 use etcd_backup_aws::sns::{Alert, Matter, Subscribers};
-use etcd_backup_aws::{Aws, sns};
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
 use etcd_backup_core::record::Record;
 use etcd_backup_core::settings::Settings;
-use etcd_backup_records::{CHANNEL, Records};
+use etcd_backup_records::{CHANNEL, RecordsError};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -31,10 +30,11 @@ pub struct Failure {
 }
 
 impl Channel {
-    pub async fn read(aws: &Aws, settings: &Settings) -> Self {
-        let Some(topic) = &settings.alert_topic_arn else { return Self::default() };
-        let (subscribers, failures) =
-            tokio::join!(sns::subscribers(aws, topic), Records::new(aws, settings).read(CHANNEL));
+    pub fn new(
+        settings: &Settings,
+        subscribers: Result<Subscribers, AwsError>,
+        failures: Result<Record<Failure>, RecordsError>,
+    ) -> Self {
         let of_topic = subscribers.as_ref().err().filter(|_| settings.has_own_topic).map(ToString::to_string);
         let read_failure = of_topic.or(failures.as_ref().err().map(ToString::to_string));
         let subscribers = subscribers.ok().filter(|found| settings.has_own_topic || *found == Subscribers::NoTopic);
@@ -48,13 +48,10 @@ impl Channel {
         Some(Alert::new(Matter::default(), subject, text))
     }
 
-    /// Records whether SNS has taken the messages of this audit.
-    pub async fn note(&self, records: Records<'_>, error: Option<&AwsError>, now: Timestamp) {
+    /// The record of whether SNS has taken the messages of this audit. `None` if the stored one is still true.
+    pub fn record_after(&self, error: Option<&AwsError>, now: Timestamp) -> Option<Record<Failure>> {
         let entries = Vec::from_iter(error.map(|error| Failure { at: now, error: error.clone() }));
-        if !(entries.is_empty() && self.failures.entries.is_empty()) {
-            let mut record = Record { key: CHANNEL.to_owned(), entries, ..self.failures.clone() };
-            // The next audit tries again.
-            drop(records.save(&mut record).await);
-        }
+        let has_news = !(entries.is_empty() && self.failures.entries.is_empty());
+        has_news.then(|| Record { key: CHANNEL.to_owned(), entries, ..self.failures.clone() })
     }
 }
