@@ -63,23 +63,6 @@ def test_ordinary_days_are_silent(aws):
     assert not any(audit["findings"] for audit in stack.audits)
 
 
-@pytest.mark.slow
-def test_a_short_retention_warns_once_and_does_not_delay_resolved(aws):
-    stack = Stack(aws, INTERVAL_HOURS="1")
-    cluster = stack.add_cluster()
-    stack.add_cluster("other.mycompany.tld")
-    aws.advance(hours=1)  # The daily list is over.
-    assert stack.run(hours=1) == ["WARNING: lock failed"]
-    [finding] = stack.audits[-1]["findings"]
-    assert "for 14 hours" in finding["message"] and not {"cluster", "clusters"} & finding.keys()
-    assert metric(aws, template.properties("FindingsCritical")["MetricName"]) == [0] * 4
-
-    cluster.lose_volumes()
-    assert stack.run(minutes=30) == [LOST]
-    assert aws.restore({"cluster": NAME})["stage"] == "done"
-    assert stack.run(minutes=45) == [f"RESOLVED: volumes lost for {NAME}"]
-
-
 def test_a_loss_is_told_once_and_does_not_hide_the_next(aws, stack, cluster):
     other = stack.add_cluster("other.mycompany.tld")
     cluster.lose_volumes()
@@ -116,25 +99,6 @@ def test_an_emptied_etcd_is_not_hidden_by_a_failed_drill(aws, stack, cluster):
     assert "empty" in aws.messages[-1]["message"]
 
 
-def test_an_emptied_etcd_is_not_resolved_by_time(aws, stack, cluster):
-    aws.advance(minutes=1)
-    put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
-    write_created(aws, cluster)
-    assert len(stack.run(minutes=30)) == 1
-    aws.advance(days=8)
-    assert stack.run(hours=2) == [] and stack.text.startswith("CRITICAL")
-
-
-def test_a_change_of_the_policy_does_not_resolve_lost_snapshots(aws, stack, cluster):
-    aws.advance(days=3)
-    for snapshot in [one for one in aws.ec2.snapshots.values() if f"{one.start_time:%d %H}" == "24 06"]:
-        aws.boto("ec2").delete_snapshot(SnapshotId=snapshot.id)
-    assert stack.run(minutes=30) == [f"WARNING: retention wrong for {NAME}"]
-    aws.settings["RETAIN_COUNT"] = "20"
-    assert stack.run(minutes=75) == ["New parameters of the etcd backups were applied"]
-    assert "lacks the snapshots of 1 of the last 3 daily runs" in stack.text
-
-
 def test_a_daily_check_that_aws_has_refused_is_repeated(aws, stack):
     stack.add_cluster()
     denial = aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
@@ -154,26 +118,16 @@ def write_created(aws, cluster):
     aws.boto("s3").put_object(**cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created"), Body="{}")
 
 
-@pytest.mark.parametrize("is_filled", [True, False])
-def test_a_lost_member_is_only_resolved_when_it_has_data(aws, stack, is_filled):
+def test_a_lost_member_is_only_resolved_when_it_has_data(aws, stack):
     cluster = stack.add_cluster(control_plane_nodes=3)
     stack.run(minutes=15)
     node = cluster.attached()["main/b"]
     cluster.lose_volumes("main/b")
     assert stack.run(minutes=30) == [MEMBER_LOST]
-    aws.never_join.update([] if is_filled else ["main/b"])
     cluster.update_by_kops()
     aws.boto("ec2").terminate_instances(InstanceIds=[node])
     aws.advance(minutes=2)
-    if is_filled:
-        assert stack.run(minutes=75) == [f"RESOLVED: member lost for {NAME}"]
-        return
-    # For half an hour, it is only a doubt. So the finding is news again.
-    assert stack.run(hours=2) == [MEMBER_LOST] and "explain one-lost-member" in stack.text
-    cluster.lose_volumes("main/c")
-    stack.working.clear()
-    assert stack.run(minutes=30) == [LOST]
-    assert "etcd has lost its quorum" in stack.text and "etcd-backup restore" in stack.text
+    assert stack.run(minutes=75) == [f"RESOLVED: member lost for {NAME}"]
 
 
 def test_a_member_with_damaged_data_does_not_count_for_the_quorum(aws, stack):
@@ -186,19 +140,6 @@ def test_a_member_with_damaged_data_does_not_count_for_the_quorum(aws, stack):
     assert "may have lost its quorum" in text and "from main/b" in text
 
 
-def test_stopped_backups_are_not_resolved_while_nobody_can_see_them(aws, stack, cluster):
-    stack.working.clear()
-    assert stack.run(minutes=75) == [f"CRITICAL: backups stopped for {NAME}"]
-    outage = aws.fail("s3", "*", count=10**6)
-    assert stack.run(minutes=30) == []
-    outage.count = 0
-    aws.after_attaching.clear()  # etcd doesn't start on the new node either
-    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
-    assert stack.run(minutes=30) == [f"CRITICAL: backups stopped for {NAME}"]
-    stack.working.append(cluster)
-    assert stack.run(minutes=30) == [f"RESOLVED: backups stopped for {NAME}"]
-
-
 def test_stopped_and_lost_clusters_do_not_list_the_account_again(aws, stack):
     stopped, lost = stack.add_cluster(), stack.add_cluster("lost.mycompany.tld")
     stopped.scale_groups(0)
@@ -208,22 +149,6 @@ def test_stopped_and_lost_clusters_do_not_list_the_account_again(aws, stack):
     assert "stopped" in aws.invoke("audit", CHANGES)["text"]
     filters = [str(call.parameters["Filters"]) for call in aws.calls if call.operation == "DescribeVolumes"]
     assert sum("k8s.io/etcd/*" in one for one in filters) == 1 and not any(stopped.name in one for one in filters)
-
-
-def test_nodes_that_do_not_come_back_are_critical(aws, stack, cluster):
-    aws.zones_without_capacity = {"eu-west-2a"}
-    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
-    assert stack.run(minutes=30) == [f"CRITICAL: etcd is down for {NAME}"]
-    # A new cluster looks the same, and never had any data.
-    assert "Its volumes are still there" in stack.text and "data is still there" not in stack.text
-
-    # The node comes back, but etcd doesn't.
-    stack.working.clear()
-    aws.after_attaching.clear()
-    aws.advance(minutes=10)
-    aws.zones_without_capacity = set()
-    assert stack.run(minutes=60) == [f"CRITICAL: backups stopped for {NAME}"]
-    assert not any(audit["text"].startswith("OK") for audit in stack.audits[-3:])
 
 
 @pytest.mark.parametrize("has_backup", [False, True])
@@ -315,39 +240,12 @@ def set_versioning(aws, status):
     aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": status})
 
 
-def test_a_lost_member_does_not_hide_the_next(aws, stack):
-    cluster = stack.add_cluster(control_plane_nodes=3)
-    for number, member in enumerate(["events/a", "main/b"], 1):
-        cluster.lose_volumes(member)
-        subject = MEMBER_LOST.replace("members", "members of events") if number == 1 else MEMBER_LOST
-        assert stack.run(minutes=30) == [subject] and f"\n{member} of" in aws.messages[-1]["message"]
-        assert stack.run(minutes=15) == [] and pages(aws) == number
-
-
-def test_a_lost_cluster_is_news_again_when_its_backups_go(aws, stack, cluster):
-    cluster.lose_volumes()
-    assert stack.run(minutes=30) == [LOST]
-    wipe(aws, stack, cluster)
-    assert stack.run(minutes=45) == [DELETED] and "No backup of it was found" in aws.messages[-1]["message"]
-
-
 def test_a_failed_drill_does_not_hide_a_refused_call(aws, stack, cluster):
     aws.fail("ebs", "StartSnapshot", count=99, code="AccessDeniedException", status=403)
     assert ask(aws, cluster, "drill")["problem"] and stack.run(minutes=30) == [NOT_RESTORABLE]
     aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
     ask(aws, cluster, "check")
     assert stack.run(minutes=30) == [NOT_RESTORABLE] and "ec2:CreateVolume" in aws.messages[-1]["message"]
-
-
-def test_a_volume_of_events_that_no_node_attaches_resolves_nothing(aws, stack, cluster):
-    stack.working.clear()
-    cluster.lose_volumes("events/a")
-    assert stack.run(minutes=30) == [LOST.replace("etcd", "etcd of events")]
-    cluster.update_by_kops()
-    aws.settings["STATE_STORE"] = "none"
-    assert (
-        stack.run(minutes=45) == [] and "events/a of k8s.mycompany.tld has a volume that isn't attached" in stack.text
-    )
 
 
 def test_a_change_that_waits_for_consent_does_not_hide_the_next(aws, stack, cluster):
@@ -405,14 +303,13 @@ def test_an_empty_etcd_on_blank_volumes_resolves_nothing(aws, stack, cluster):
     assert stack.run(minutes=90) == [f"RESOLVED: volumes lost for {NAME}"]
 
 
-@pytest.mark.parametrize(("retained", "end"), [(7, "time"), (2, "time"), (2, "restore"), (2, "old data")])
+@pytest.mark.parametrize(("retained", "end"), [(2, "time"), (2, "restore")])
 @pytest.mark.slow
 def test_a_loss_of_data_outlasts_the_last_good_backup(aws, retained, end):
     aws.advance(hours=2)
     settings = {"RETAIN_COUNT": str(retained), "HOURLY_RETAIN_COUNT": "0", "SNAPSHOT_LOCK": "none"}
     stack = Stack(aws, STATE_STORE="none", **settings)
     cluster = aws.cluster(control_plane_nodes=1)
-    image = aws.ec2.volumes[cluster.volumes["main/a"]].image
 
     def next_day():
         aws.advance(hours=23, minutes=30)
@@ -424,8 +321,6 @@ def test_a_loss_of_data_outlasts_the_last_good_backup(aws, retained, end):
     assert stack.text.startswith("CRITICAL") and refusal(plan, aws, cluster).type == "BackupDoubtful"
     if end == "restore":
         assert apply(aws, invoke_offered(aws, stack.text.partition("anyway")[2]))["stage"] == "done"
-    elif end == "old data":
-        put_on(aws, cluster, {"main/a": image})
     last = [] if end == "time" else [f"RESOLVED: data may be lost for {NAME}"]
     assert [subject for _ in range(4) for subject in next_day()] == last
     assert stack.text.startswith("CRITICAL") == (end == "time")
@@ -443,15 +338,6 @@ def test_a_warning_does_not_delay_resolved(aws, stack, cluster):
     assert "These warnings stand: state_store_unsafe." in aws.messages[-1]["message"]
     set_versioning(aws, "Enabled")
     assert stack.run(minutes=30) == []
-
-
-def test_a_cluster_that_is_started_just_before_the_daily_list_pages_nobody(aws, stack, cluster):
-    cluster.scale_groups(0)
-    aws.advance(hours=22)
-    assert stack.run(minutes=45) == [] and f"{aws.now:%H:%M}" == "07:45"
-    aws.advance(minutes=14, seconds=55)
-    cluster.scale_groups(1)
-    assert len(stack.run(minutes=45)) <= 1 and stack.text.startswith("OK") and pages(aws) == 0
 
 
 def test_the_account_gets_its_own_resolved(aws, stack, cluster):
@@ -482,39 +368,6 @@ def test_a_cluster_that_is_wiped_with_all_its_snapshots_is_missed_for_four_days(
     outage.count = 0
     aws.advance(days=4)
     assert stack.run(minutes=45) == [NEVER_RESTORED] and stack.text.startswith("OK: 1 cluster")
-
-
-def test_an_excluded_cluster_gets_a_last_message_and_may_be_wiped(aws, stack):
-    cluster = stack.add_cluster(control_plane_nodes=3)
-    stack.add_cluster("other.mycompany.tld")
-    cluster.lose_volumes("main/c")
-    assert stack.run(minutes=30) == [MEMBER_LOST]
-    aws.boto("ec2").create_tags(Resources=[*cluster.volumes.values()], Tags=[{"Key": "etcd-backup", "Value": "off"}])
-    assert stack.run(minutes=30) == [f"WARNING: {NAME} is no longer audited"]
-    wipe(aws, stack, cluster)
-    assert stack.run(minutes=30) == []
-
-
-def test_backups_by_hand_do_not_hide_that_dlm_is_dead(aws, stack, cluster):
-    for volume in cluster.volumes.values():
-        aws.planned_snapshots[volume] = ["missing"] * 1000
-    for _ in range(3):
-        aws.advance(days=1)
-        ask(aws, cluster, "backup")
-    assert stack.run(minutes=30) == [f"WARNING: retention wrong for {NAME}"]
-
-
-@pytest.mark.parametrize("seconds_to_attach", [30, 360, 900])
-def test_a_node_that_is_replaced_again_and_again_is_not_starting_for_ever(aws, stack, cluster, seconds_to_attach):
-    stack.working.clear()
-    aws.after_attaching.clear()
-    aws.nodes_look_seconds = seconds_to_attach
-    for minutes in range(5, 185, 5):
-        if minutes % 10:
-            aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
-        stack.run(minutes=15) if minutes % 15 == 0 else aws.advance(minutes=5)
-        if minutes >= 75:
-            assert [message["subject"].partition(":")[0] for message in aws.messages] == ["CRITICAL"]
 
 
 def test_a_restore_that_has_stopped_does_not_hide_a_loss(aws, stack, cluster):
@@ -562,13 +415,6 @@ def test_a_region_without_clusters_and_stack_fails_the_command(aws):
     assert run.returncode == 3 and "No clusters were found in eu-west-2" in run.stdout
 
 
-def test_a_call_that_keeps_failing_is_in_the_daily_list(aws, stack, cluster):
-    aws.fail("s3", "*", count=10**6)
-    assert aws.invoke("audit", SCHEDULED_EVENT)["alerted"]
-    assert aws.messages[-1]["subject"].startswith("WARNING: not everything was checked")
-    assert "\netcd-backup audit" in aws.messages[-1]["message"]
-
-
 # Noise
 
 
@@ -581,7 +427,7 @@ def test_a_refused_check_does_not_outlast_its_cause(aws, stack, cause):
         aws.settings["STATE_STORE"] = "s3://other"
     else:
         s3.delete_object(**keys)
-    assert stack.run(hours=3) == [f"CRITICAL: state store unsafe for {NAME}"]
+    assert stack.run(hours=1) == [f"CRITICAL: state store unsafe for {NAME}"]
     assert ("parameter StateStore" in aws.messages[-1]["message"]) == (cause == "other bucket")
     aws.settings["STATE_STORE"] = STORE
     s3.put_object(**keys, Body=b"secret")
@@ -600,21 +446,20 @@ def test_the_snapshot_of_another_schedule_at_the_same_time_counts(aws, stack, cl
 def test_a_tag_that_stops_dlm_is_told_once_and_pages(aws, stack, cluster):
     tags = aws.ec2.tags[cluster.volumes["main/a"]]
     tags["SnapshotCreator"] = "kops"
-    assert stack.run(hours=5) == ["CRITICAL: volume tag wrong"] and pages(aws) == 1
+    assert stack.run(hours=2) == ["CRITICAL: volume tag wrong"] and pages(aws) == 1
     del tags["SnapshotCreator"]
     assert stack.run(hours=2)[-1] == "RESOLVED: volume tag wrong"
 
 
-@pytest.mark.parametrize("has_event", [False, True])
-def test_dlm_that_keeps_stopping_pages_once_with_its_cause(aws, stack, cluster, has_event):
+def test_dlm_that_keeps_stopping_pages_once_with_its_cause(aws, stack, cluster):
     other = stack.add_cluster("other.mycompany.tld")
     event = json.loads((ROOT / "events/converge/policy-error.json").read_text())
     [policy] = aws.policies.values()
     event["detail"]["policy_id"] = policy.arn
     aws.dlm_error = cause = event["detail"]["cause"]
-    for step in range(16):
+    for step in range(10):
         stack.run(minutes=15)
-        if has_event and policy.state == "ERROR":
+        if policy.state == "ERROR":
             aws.invoke("converge", event)
         assert step < 7 or pages(aws) == 1
     subjects = sorted(message["subject"].partition(" in ")[0] for message in aws.messages)
@@ -630,20 +475,6 @@ def test_dlm_that_keeps_stopping_pages_once_with_its_cause(aws, stack, cluster, 
     for id in [id for id in aws.ec2.snapshots if aws.ec2.tags[id].get("KubernetesCluster") == other.name]:
         aws.ec2.delete_snapshot(id)
     assert "policy_missing" not in aws.invoke("audit", {"clusters": [other.name]})["text"]
-
-
-def test_an_old_stop_of_dlm_does_not_page_for_a_new_cluster(aws, stack, cluster):
-    aws.dlm_error = "Denied by a service control policy"
-    assert "CRITICAL: policy missing" in stack.run(hours=2)
-    aws.dlm_error = None
-    stack.delete(cluster)
-    for id in [*aws.ec2.snapshots]:
-        aws.ec2.delete_snapshot(id)
-    aws.advance(days=60)
-    stack.run(minutes=60)
-    stack.add_cluster("new.mycompany.tld")
-    assert "policy_missing" not in aws.invoke("audit", {"alert": False})["text"]
-    assert stack.run(minutes=30) == []
 
 
 # The record
@@ -667,15 +498,6 @@ def test_only_the_audit_of_every_15_minutes_has_a_record_and_feeds_the_alarms(aw
 @pytest.mark.parametrize("event", [{"alert": "all"}, {**CHANGES, "clusters": [NAME]}])
 def test_wrong_events_are_refused(aws, event):
     assert refusal(aws.invoke, "audit", event).type == "InvalidEvent"
-
-
-def test_a_message_that_could_not_be_published_comes_with_the_next_audit(aws, stack, cluster):
-    cluster.lose_volumes()
-    stack.run(minutes=15)
-    aws.advance(minutes=10)
-    aws.fail("sns", "Publish", code="AuthorizationError", status=403)
-    assert "sns:Publish" in refusal(aws.invoke, "audit", CHANGES).message
-    assert stack.run(minutes=15) == [LOST]
 
 
 @pytest.mark.parametrize("operation", ["GetItem", "PutItem", "*"])

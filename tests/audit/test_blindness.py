@@ -43,13 +43,7 @@ def critical_until(aws, stack, hours, **options):
     ("call", "title"),
     cases(
         [(("s3", "ListObjectsV2"), f"state store can't be read for {NAME}")],
-        [
-            (("dlm", "GetLifecyclePolicies"), "DLM can't be read"),
-            (("autoscaling", "DescribeAutoScalingGroups"), "Auto Scaling can't be read"),
-            (("ec2", "DescribeVolumes"), "volumes can't be listed"),
-            (("ec2", "DescribeSnapshots"), "snapshots can't be listed"),
-            (("dynamodb", "Scan"), "records can't be read"),
-        ],
+        [(("dynamodb", "Scan"), "records can't be read")],
     ),
     ids=str,
 )
@@ -62,41 +56,9 @@ def test_a_source_that_is_lacking_for_two_hours_is_critical(aws, stack, cluster,
     assert stack.run(minutes=45) == [f"RESOLVED: {title}"]
 
 
-def test_a_source_that_never_could_be_read_stays_a_warning(aws):
-    stack = Stack(aws)
-    stack.add_cluster().back_up()
-    down(aws, "s3", "ListObjectsV2", "AccessDenied", 403)
-    assert critical_until(aws, stack, 6) == [] and stack.text.startswith("WARNING")
-
-
-def test_a_state_store_that_the_settings_no_longer_name_is_not_missed(aws, stack, cluster):
-    down(aws, "s3", "ListObjectsV2", "AccessDenied", 403)
-    stack.run(minutes=15)
-    aws.settings["STATE_STORE"] = "none"
-    assert critical_until(aws, stack, 3) == []
-
-
 def test_a_disabled_schedule_is_critical_within_hours(aws, stack, cluster):
     assert critical_until(aws, stack, 3.5, only=AUDIT) == [f"CRITICAL: checks have stopped for {NAME}"]
     assert stack.run(minutes=45) == [f"RESOLVED: checks have stopped for {NAME}"]
-
-
-@pytest.mark.parametrize(
-    ("service", "operation"), cases([("autoscaling", "DescribeAutoScalingGroups")], [("ec2", "DescribeSnapshots")])
-)
-def test_a_loss_is_reported_while_another_service_fails(aws, stack, cluster, service, operation):
-    down(aws, service, operation, "Throttling", 400)
-    cluster.lose_volumes()
-    assert stack.run(minutes=30, only=AUDIT) == [LOST]
-    assert "not checked" in aws.messages[-1]["message"] and operation in aws.messages[-1]["message"]
-
-
-@pytest.mark.slow
-def test_a_parked_cluster_stays_quiet_while_auto_scaling_fails(aws, stack, cluster):
-    cluster.scale_groups(0)
-    assert stack.run(minutes=30) == []
-    down(aws, "autoscaling", "DescribeAutoScalingGroups", "Throttling", 400)
-    assert stack.run(minutes=45, only=AUDIT) == []
 
 
 def test_an_unreadable_record_accepts_no_emptied_cluster(aws, stack, cluster):

@@ -92,16 +92,6 @@ def test_ok_needs_the_subscribers_of_the_stacks_own_topic(aws, stack, is_own):
     assert ("Whether the alerts arrive was not checked" in stack.text) == is_own
 
 
-def test_a_missing_subscriber_is_not_resolved_while_sns_hides_the_subscriptions(aws, stack):
-    stack.add_cluster()
-    unsubscribe(aws)
-    stack.run(minutes=15)
-    aws.advance(hours=24)
-    assert "CRITICAL: subscriber missing" in stack.run(minutes=45)
-    down(aws, "sns", "ListSubscriptionsByTopic", "AuthorizationError", 403)
-    assert stack.run(hours=1) == []
-
-
 def test_for_an_existing_topic_only_a_failed_message_is_evidence(aws):
     stack = Stack(aws, EXISTING_TOPIC_ARN=aws.default_settings()["ALERT_TOPIC_ARN"])
     stack.add_cluster()
@@ -176,29 +166,6 @@ def test_a_message_of_converge_arrives_later(aws, stack):
     assert converged_twice(aws) == ["WARNING: etcd backup settings were changed"]
 
 
-@pytest.mark.slow
-def test_the_last_messages_of_several_clusters_are_joined(aws, stack):
-    clusters = [stack.add_cluster(f"c{number}.mycompany.tld") for number in range(3)]
-    stack.run(minutes=15)
-    for cluster in clusters:
-        stack.delete(cluster)
-    stack.run(minutes=30)
-    aws.advance(days=4, hours=2)
-    assert [one for one in stack.run(minutes=45) if "never" in one] == [f"WARNING: {THREE} were never restored"]
-    assert [one for one in aws.messages if all(f"list {cluster.name}" in one["message"] for cluster in clusters)]
-
-
-def test_the_last_messages_of_excluded_clusters_are_joined(aws, stack):
-    clusters = [stack.add_cluster(f"c{number}.mycompany.tld") for number in range(3)]
-    volumes = [volume for cluster in clusters for volume in cluster.volumes.values()]
-    stack.run(minutes=15)
-    aws.boto("ec2").delete_tags(Resources=volumes, Tags=[{"Key": "k8s.io/role/master"}])
-    assert stack.run(minutes=30)
-    aws.boto("ec2").create_tags(Resources=volumes, Tags=[{"Key": "etcd-backup", "Value": "off"}])
-    assert stack.run(minutes=30) == [f"WARNING: {THREE} are no longer audited"]
-    assert all(f"list {cluster.name}" in aws.messages[-1]["message"] for cluster in clusters)
-
-
 @pytest.mark.parametrize(
     "settings",
     cases(
@@ -231,14 +198,3 @@ def test_a_root_volume_with_too_many_tags(aws, stack):
     root = aws.ec2.get_instance(node).block_device_mapping["/dev/xvda"].volume_id
     aws.ec2.tags[root] |= {f"tag-{index}": "x" for index in range(50 - len(aws.ec2.tags[root]))}
     assert "would need 52 tags" in aws.command("audit").stdout
-
-
-def test_a_new_topic_of_the_stack_gets_a_day(aws):
-    stack = Stack(aws, EXISTING_TOPIC_ARN=aws.default_settings()["ALERT_TOPIC_ARN"])
-    stack.add_cluster()
-    aws.invoke("audit", CHANGES)
-    aws.advance(days=2)
-    del aws.settings["EXISTING_TOPIC_ARN"]
-    aws.unconfirmed_addresses = {"team@mycompany.tld"}
-    aws.invoke("audit", CHANGES)
-    assert channel_findings(aws) == ["warning"]

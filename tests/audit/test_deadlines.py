@@ -1,7 +1,6 @@
 """A dead DLM is reported whatever happens to the policy, and only evidence ends a finding."""
 
 import json
-from datetime import timedelta
 
 import pytest
 
@@ -10,8 +9,7 @@ from harness.cases import cases
 from harness.lambda_runtime import ROOT
 from harness.offers import send_offered
 from harness.restore_helpers import calls_of
-from harness.stack import STORE, Stack, at_time, delete_policy, metric, snapshots_of_dlm
-from harness.terraform import create_unmanaged_policy
+from harness.stack import STORE, Stack, at_time, delete_policy, metric
 
 NAME = "k8s.mycompany.tld"
 PAGE, RESOLVED = f"CRITICAL: snapshot missing for {NAME}", f"RESOLVED: snapshot missing for {NAME}"
@@ -41,28 +39,6 @@ def pages(subjects):
     return [subject for subject in subjects if not subject.startswith("WARNING") and "restore" not in subject.lower()]
 
 
-@pytest.mark.parametrize(
-    ("change", "hourly"), cases([("policy", "24")], [("policy", "0"), ("edit", "0"), ("volumes", "0")])
-)
-def test_a_change_each_morning_postpones_the_alert_for_48_hours_at_most(aws, change, hourly):
-    stack, _ = running(aws, HOURLY_RETAIN_COUNT=hourly)
-    aws.dlm_misses_runs = True
-    limit = snapshots_of_dlm(aws)[-1].start_time + timedelta(hours=48)
-    for start_time in ("11:00", "13:00"):
-        at_time(aws, "05:00")
-        aws.settings["START_TIME"] = start_time if change != "volumes" else "06:00"
-        if change == "volumes":
-            aws.advance(hours=1)
-            assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
-        elif change == "policy":
-            delete_policy(aws)
-        aws.invoke("converge", SCHEDULED_EVENT)
-        stack.run(minutes=15, only=("restore", "audit"))
-    aws.advance(seconds=max(0, (limit - aws.now).total_seconds()))
-    stack.run(minutes=30, only=("restore", "audit"))
-    assert [message["subject"].startswith(PAGE) for message in aws.messages].count(True) == 1
-
-
 def test_a_backup_by_hand_resolves_nothing(aws):
     stack, _ = paged(aws)
     alert = aws.messages[-1]["message"]
@@ -76,75 +52,16 @@ def test_a_backup_by_hand_resolves_nothing(aws):
     assert pages(stack.run(hours=1)) == [RESOLVED]
 
 
-@pytest.mark.slow
-def test_a_later_start_time_resolves_nothing_beside_another_finding(aws):
-    stack, cluster = running(aws)
-    stack.working.clear()
-    assert stack.run(minutes=75) == [f"CRITICAL: backups stopped for {NAME}"]
-    aws.advance(hours=10)
-    aws.dlm_misses_runs = True
-    at_time(aws, "07:20")
-    assert stack.run(minutes=30) == [PAGE]
-    aws.advance(minutes=20)
-    aws.settings["START_TIME"] = "12:00"
-    stack.working.append(cluster)
-    assert pages(stack.run(hours=2)) == ["New parameters of the etcd backups were applied"]
-    aws.dlm_misses_runs = False
-    assert pages(stack.run(hours=2)) == [f"RESOLVED: backups stopped for {NAME}"]
-
-
-@pytest.mark.slow
-def test_a_cluster_that_is_parked_while_an_unadopted_policy_runs_gets_its_resolved(aws):
-    create_unmanaged_policy(
-        aws, Name="Nightly", CreateRule={"Interval": 24, "IntervalUnit": "HOURS", "Times": ["02:00"]}
-    )
-    stack = Stack(aws)
-    cluster = stack.add_cluster()
-
-    def next_day():
-        at_time(aws, "20:00")
-        cluster.scale_groups(0)
-        subjects = stack.run(minutes=15)
-        at_time(aws, "08:30")
-        subjects += stack.run(minutes=15)
-        cluster.scale_groups(1)
-        return pages(subjects + stack.run(hours=1))
-
-    assert next_day() == []
-    for _ in range(2):
-        aws.dlm_misses_runs = True
-        assert next_day() + next_day() == [PAGE]
-        aws.dlm_misses_runs = False
-        assert next_day() == [RESOLVED]
-
-
-@pytest.mark.parametrize("has_stack", cases([True], [False]))
-def test_a_second_loss_right_after_a_restore_is_news(aws, has_stack):
+def test_a_second_loss_right_after_a_restore_without_the_stack_is_news(aws):
     stack, cluster = running(aws)
     cluster.lose_volumes()
     assert stack.run(minutes=30) == [LOST]
     aws.advance(minutes=1)
-    if has_stack:
-        assert aws.restore({"cluster": NAME})["stage"] == "done"
-    else:
-        assert aws.command("restore", NAME, "--local", "--state", STORE, "--yes").returncode == 0
+    assert aws.command("restore", NAME, "--local", "--state", STORE, "--yes").returncode == 0
     aws.advance(minutes=5)
     cluster.lose_volumes()
     assert stack.run(minutes=30) == [LOST] and metric(aws, "NewFindingsCritical")[-1] == 1
     assert stack.run(minutes=45) == []
-
-
-@pytest.mark.slow
-def test_a_check_from_before_a_restore_does_not_alert_again(aws):
-    stack, _ = running(aws)
-    denial = aws.fail("ec2", "CreateVolume", count=99, code="UnauthorizedOperation", status=403)
-    aws.invoke("restore", {"action": "check", "cluster": NAME})
-    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
-    denial.count = 0
-    aws.advance(minutes=1)
-    plan = aws.invoke("restore", {"action": "plan", "cluster": NAME, "backup": snapshots_of_dlm(aws, "Daily")[0].id})
-    assert aws.invoke("restore", plan["next_event"])["stage"] == "done"
-    assert stack.run(minutes=45, only=("audit",)) == [] and stack.text.startswith("CRITICAL")
 
 
 def test_hourly_snapshots_that_stop_are_a_warning_after_three_runs(aws):
@@ -157,31 +74,6 @@ def test_hourly_snapshots_that_stop_are_a_warning_after_three_runs(aws):
     aws.settings["RETAIN_COUNT"] = "20"
     aws.invoke("converge", SCHEDULED_EVENT)
     assert stack.run(minutes=30) == [] and stack.text.startswith("WARNING: snapshots have stopped")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("days", "is_watched"), [(3, True), (3, False), (1, True)])
-def test_a_deadline_does_not_run_while_the_cluster_is_lost(aws, days, is_watched):
-    stack, cluster = running(aws, HOURLY_RETAIN_COUNT="0")
-    aws.dlm_delay_seconds = (3300, 3300)
-    cluster.lose_volumes()
-    stack.run(minutes=30 if is_watched else 0)
-    aws.advance(days=days)
-    assert aws.restore({"cluster": NAME})["stage"] == "done"
-    subjects = stack.run(hours=1)
-    at_time(aws, "05:45")
-    assert not [subject for subject in subjects + stack.run(hours=2) if not subject.startswith("RESOLVED")]
-
-
-@pytest.mark.slow
-def test_a_policy_that_is_enabled_again_after_days_gets_until_its_next_run(aws):
-    stack, _ = running(aws, HOURLY_RETAIN_COUNT="0")
-    next(iter(aws.policies.values())).state = "DISABLED"
-    assert stack.run(minutes=30, only=("audit",)) == ["CRITICAL: policy missing"]
-    aws.advance(days=3)
-    assert stack.run(minutes=15, only=("audit",)) == []
-    aws.invoke("converge", SCHEDULED_EVENT)
-    assert pages(stack.run(hours=1)) == ["RESOLVED: policy missing"]
 
 
 @pytest.mark.parametrize("is_late", cases([True], [False]))

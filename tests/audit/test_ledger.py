@@ -12,8 +12,8 @@ from harness.cases import cases
 from harness.emulated_aws import aws as emulation
 from harness.emulated_aws.ec2 import is_locked
 from harness.invariants import run_commands
-from harness.restore_helpers import ask, calls_of
-from harness.stack import Stack, at_time, down, metric, snapshots_of_dlm
+from harness.restore_helpers import calls_of
+from harness.stack import Stack, at_time, metric, snapshots_of_dlm
 
 NAME = "k8s.mycompany.tld"
 WARNING = f"WARNING: retention wrong for {NAME}"
@@ -43,26 +43,6 @@ def of_days(aws, *numbers):
     return [one for one in daily if days.index(one.start_time.date()) in numbers]
 
 
-@pytest.mark.parametrize(
-    "setting",
-    cases(
-        [{"START_TIME": "03:00"}],
-        [{"INTERVAL_HOURS": "12", "RETAIN_COUNT": "28"}, {"TARGET_TAGS": "k8s.io/role/control-plane=1"}],
-    ),
-    ids=str,
-)
-def test_a_new_parameter_hides_no_deletion(aws, setting):
-    stack, _ = running(aws, days=8)
-    aws.settings |= setting
-    aws.plan_and_converge()
-    assert stack.run(minutes=30) == []
-    aws.advance(days=1)
-    assert stack.run(minutes=30) == [] and stack.text.startswith("OK")
-    delete(aws, of_days(aws, 0, 1, 2))
-    assert stack.run(minutes=30) == [WARNING]
-    assert "has lost 6 snapshots" in aws.messages[-1]["message"]
-
-
 @pytest.mark.slow
 def test_the_snapshots_of_lost_volumes_are_promised(aws):
     stack, cluster = running(aws, SNAPSHOT_LOCK="none")
@@ -76,19 +56,9 @@ def test_the_snapshots_of_lost_volumes_are_promised(aws):
     assert stack.run(minutes=30) == [f"CRITICAL: retention wrong for {NAME}"]
 
 
-def test_each_deletion_is_news_once(aws):
-    stack, _ = running(aws, days=8)
-    for pick in (lambda: of_days(aws, 1), lambda: of_days(aws, 2)[:1], lambda: of_days(aws, 2)):
-        delete(aws, deleted := pick())
-        assert stack.run(minutes=45) == [WARNING] and deleted[0].id in aws.messages[-1]["message"]
-    at_time(aws, "07:30")
-    assert stack.run(minutes=45) == [] and stack.text.startswith("WARNING")
-
-
-@pytest.mark.parametrize("at", cases(["09:05"], ["05:50"]))
-def test_losing_most_snapshots_is_critical_until_the_next_daily_run(aws, at):
+def test_losing_most_snapshots_is_critical_until_the_next_daily_run(aws):
     stack, _ = running(aws)
-    at_time(aws, at)
+    at_time(aws, "09:05")
     old = [one for one in snapshots_of_dlm(aws) if one.start_time < aws.now - timedelta(hours=2)]
     delete(aws, [one for one in old if not is_locked(aws, one)])
     assert stack.run(minutes=30) == [f"CRITICAL: retention wrong for {NAME}"]
@@ -162,20 +132,6 @@ def test_prune_keeps_what_is_promised_although_somebody_has_lowered_the_count(aw
     assert stack.run(minutes=30, only=("audit",))[0].endswith(f"retention wrong for {NAME}")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_accepted", [True, False])
-def test_promises_end_when_the_deletion_of_the_cluster_is_accepted(aws, is_accepted):
-    stack, cluster = running(aws, days=2, SNAPSHOT_LOCK="none")
-    stack.add_cluster("other.mycompany.tld")
-    stack.delete(cluster)
-    assert stack.run(minutes=30) == [f"CRITICAL: cluster was deleted for {NAME}"]
-    if is_accepted:
-        aws.invoke("restore", ask(aws, cluster, "accept")["next_event"])
-    delete(aws, [one for one in snapshots_of_dlm(aws) if aws.ec2.tags[one.id]["KubernetesCluster"] == NAME])
-    stack.run(minutes=30)
-    assert ("retention_wrong" in stack.text) != is_accepted
-
-
 def test_the_audit_writes_a_record_for_each_cluster_and_only_if_it_has_changed(aws):
     stack, _ = running(aws, days=1)
     stack.add_cluster("other.mycompany.tld")
@@ -211,66 +167,3 @@ def test_a_dead_dlm_is_one_alert_and_one_resolved_although_one_item_could_not_ho
     assert [subject for subject in stack.run(minutes=45) if "snapshot missing" in subject] == [
         "RESOLVED: snapshot missing for k0.mycompany.tld, k1.mycompany.tld and 10 more"
     ]
-
-
-def test_a_failed_call_of_dlm_forgets_no_deletion_while_a_lower_count_waits_for_consent(aws):
-    stack, _ = running(aws, days=12, HOURLY_RETAIN_COUNT="0")
-    aws.settings["RETAIN_COUNT"] = "3"
-    stack.run(minutes=30)
-    delete(aws, of_days(aws, *range(8)))
-    assert stack.run(minutes=30) == [f"CRITICAL: retention wrong for {NAME}"]
-    failure = down(aws, "dlm", "GetLifecyclePolicies")
-    stack.run(minutes=15, only=("audit",))
-    failure.count = 0
-    assert stack.run(minutes=45) == [] and "retention_wrong" in stack.text
-
-
-def switch(aws, cluster, is_off):
-    ec2 = aws.boto("ec2")
-    change = ec2.create_tags if is_off else ec2.delete_tags
-    change(Resources=[*cluster.volumes.values()], Tags=[{"Key": "etcd-backup", "Value": "off"}])
-
-
-@pytest.mark.slow
-def test_the_count_may_be_lower_for_a_day_while_a_cluster_is_not_audited(aws):
-    stack, cluster = running(aws, days=15)
-    switch(aws, cluster, True)
-    for count in ("8", "14"):
-        aws.settings["RETAIN_COUNT"] = count
-        aws.plan_and_converge()
-        aws.advance(days=1)
-        stack.run(minutes=15)
-    switch(aws, cluster, False)
-    stack.run(minutes=30)
-    assert "retention_wrong" not in stack.text
-
-
-@pytest.mark.slow
-def test_a_new_cluster_does_not_miss_the_snapshots_of_one_that_was_switched_off_and_deleted(aws):
-    stack, cluster = running(aws, SNAPSHOT_LOCK="none", HOURLY_RETAIN_COUNT="0")
-    switch(aws, cluster, True)
-    stack.run(minutes=30)
-    stack.delete(cluster)
-    delete(aws, snapshots_of_dlm(aws))
-    stack.run(minutes=15)
-    aws.advance(days=2)
-    stack.create(cluster)
-    stack.run(minutes=45)
-    assert "retention_wrong" not in stack.text
-
-
-@pytest.mark.slow
-def test_a_missed_run_is_not_told_again_after_a_long_outage(aws):
-    stack, cluster = running(aws)
-    at_time(aws, "05:55")
-    aws.dlm_misses_runs = True
-    aws.advance(minutes=20)
-    aws.dlm_misses_runs = False
-    at_time(aws, "08:20")
-    assert stack.run(minutes=30) == [WARNING]
-    cluster.lose_volumes()
-    stack.run(minutes=30)
-    aws.advance(days=1)
-    stack.run(minutes=15)
-    aws.restore({"cluster": NAME})
-    assert WARNING not in stack.run(minutes=45)

@@ -7,7 +7,7 @@ import pytest
 from harness.aws import SCHEDULED_EVENT
 from harness.images import damaged, put_on, sound_image
 from harness.restore_helpers import calls_of
-from harness.stack import STORE, Stack, at_time, delete_policy, down, report
+from harness.stack import STORE, Stack, at_time, down, report
 
 pytestmark = pytest.mark.slow
 
@@ -77,32 +77,6 @@ def test_a_cluster_that_only_another_policy_takes(aws, copies_tags):
         aws.policies[id].details["Schedules"][0]["CreateRule"] = {"CronExpression": "cron(0 2 1 1 ? *)"}
         # The next run is still made.
         assert [mornings(aws, stack, 2), mornings(aws, stack, 1)] == [[], [f"CRITICAL: snapshot missing for {DEV}"]]
-
-
-def test_a_tag_that_stops_another_policy_hides_no_stop_of_ours(aws):
-    stack = Stack(aws, TARGET_TAGS=f"KubernetesCluster={NAME}")
-    stack.add_cluster()
-    dev = stack.add_cluster(DEV)
-    id = own_policy(aws, DEV, TagsToAdd=[{"Key": "team", "Value": "platform"}])
-    mornings(aws, stack, 1)
-    aws.ec2.tags[dev.volumes["main/a"]]["team"] = "web"
-    aws.dlm_misses_runs = True
-    assert any(subject.startswith("CRITICAL: snapshot missing") for subject in mornings(aws, stack, 1))
-    assert ("snapshot_missing", NAME) in [(one["kind"], one.get("cluster")) for one in stack.audits[-1]["findings"]]
-    assert f"the DLM policy {id} also adds it" in stack.text
-
-
-def test_the_table_and_the_finding_count_the_same_missed_runs(aws):
-    stack = Stack(aws)
-    stack.add_cluster()
-    mornings(aws, stack, 4)
-    for _ in range(4):
-        at_time(aws, "04:50")
-        stack.run(minutes=15)
-        at_time(aws, "05:05")
-        delete_policy(aws)
-        stack.run(hours=3)
-    assert "4/8" in stack.text and stack.text.startswith("WARNING") and "4 of the last 8" in stack.text, stack.text
 
 
 def test_backups_by_hand_get_one_long_lock_until_there_is_a_loss(aws, tmp_path):

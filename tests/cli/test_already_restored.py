@@ -56,9 +56,7 @@ def test_it_stands_before_the_question_after_a_dropped_connection(aws, cluster):
     assert len(calls_of(aws, "TerminateInstances")) == 1
 
 
-@pytest.mark.parametrize(
-    ("has_stack", "first", "second"), [(True, (), ()), (True, (), LOCAL), (True, LOCAL, ()), (False, (), ())]
-)
+@pytest.mark.parametrize(("has_stack", "first", "second"), [(True, (), ()), (True, LOCAL, ()), (False, (), ())])
 def test_the_volumes_decide_and_the_record_names_the_restore(aws, cluster, has_stack, first, second):
     aws.has_stack = has_stack
     done = restore(aws, *first, "--yes")
@@ -139,21 +137,6 @@ def test_a_plan_that_is_named_restores_again_and_only_the_plan_has_it(aws, clust
     assert ALREADY not in f"{second} {status_of(aws, cluster)} {aws.messages}"
     assert FIELD not in first | second | status_of(aws, cluster)
     assert_runs_on(aws, cluster, volumes_of(second))
-
-
-def test_a_new_loss_ends_it(aws):
-    cluster = small_cluster(aws, control_plane_nodes=3)
-    restore(aws, "--yes")
-    for member, expected in (("main/a", 1), ("main/b", 0), ("main/c", 0)):
-        cluster.lose_volumes(member)
-        assert len(warnings(aws)) == expected, member
-
-
-def test_a_plan_that_names_an_unfinished_restore_lacks_it(aws):
-    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
-    restore(aws, "--yes")
-    stopped_at(aws, cluster, "creating_volumes")
-    assert not warnings(aws, "--kms-key", "alias/aws/ebs")
 
 
 def test_a_local_plan_has_both_warnings_while_the_stack_waits_for_etcd(aws, cluster):

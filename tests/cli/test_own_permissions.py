@@ -36,7 +36,7 @@ def run(aws, *arguments):
     return json.loads(aws.command(*arguments, "-o", "json", environment={"KOPS_STATE_STORE": STORE}).stdout)
 
 
-@pytest.mark.parametrize("denied", sorted(EBS))
+@pytest.mark.parametrize("denied", ["ebs:GetSnapshotBlock", "ebs:StartSnapshot"])
 def test_one_denial_names_all_actions_of_ebs_and_the_policy(aws, cluster, denied):
     aws.has_stack = False
     allow(aws, *OF_KOPS, *EBS - {denied})

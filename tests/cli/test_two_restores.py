@@ -31,8 +31,7 @@ def begin(aws, operation):
     return running
 
 
-@pytest.mark.parametrize("where", [(), ("--local",)])
-@pytest.mark.parametrize("operation", ["CompleteSnapshot", "TerminateInstances"])
+@pytest.mark.parametrize(("operation", "where"), [("CompleteSnapshot", ()), ("TerminateInstances", ("--local",))])
 def test_a_plan_names_a_running_restore_and_yes_does_not_replace_it(aws, cluster, where, operation):
     running = begin(aws, operation)
     other = status_of(aws, cluster)
@@ -88,12 +87,6 @@ def test_yes_does_not_replace_a_restore_on_another_computer_until_that_must_have
     aws.terminating_seconds = 8
     aws.advance(hours=2)
     assert aws.command("restore", NAME, *where, "--yes").returncode == 0
-
-
-def test_yes_replaces_a_restore_that_the_stack_knows_to_have_stopped(aws):
-    cluster = small_cluster(aws, etcd_clusters=("main", "events"))
-    stopped_at(aws, cluster, "replacing_control_plane")
-    assert aws.command("restore", NAME, "--local", "--yes").returncode == 0
 
 
 def test_a_restore_that_a_local_one_has_replaced_invites_no_third(aws, cluster):

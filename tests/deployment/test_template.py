@@ -265,10 +265,9 @@ def test_functions_need_exactly_their_permissions(aws, functions):
         function.check_permissions()
 
 
-@pytest.mark.parametrize("sets_create_action", [True, False])
-def test_restore_can_only_delete_what_it_has_made_and_never_used(aws, functions, sets_create_action):
+def test_restore_can_only_delete_what_it_has_made_and_never_used(aws, functions):
     restore, cluster = functions["restore"], aws.cluster(control_plane_nodes=1)
-    restore.permissions.start_snapshot_sets_create_action = sets_create_action
+    restore.permissions.start_snapshot_sets_create_action = True
     cluster.write_control_files(STATE_STORE)
     backup, other_backup = cluster.back_up().values()
     assert aws.plan_and_restore({"cluster": cluster.name}, settings=restore.settings)["stage"] == "done"

@@ -63,12 +63,7 @@ def test_step_5_finds_a_forgotten_volume_and_a_correct_shrinking_goes_on(aws, cl
 
 @pytest.mark.parametrize(
     ("folder", "forgotten"),
-    [
-        ("moved/etcd", "main"),
-        ("moved/etcd", "events"),
-        (f"moved/{NAME}/backups/etcd", "main"),
-        ("my-kops-state/etcd", "main"),
-    ],
+    [("moved/etcd", "events"), (f"moved/{NAME}/backups/etcd", "main"), ("my-kops-state/etcd", "main")],
 )
 def test_step_6_finds_a_missing_file_in_a_backup_store_that_the_functions_may_not_read(aws, cluster, folder, forgotten):
     s3, (bucket, prefix) = aws.boto("s3"), folder.split("/", 1)

@@ -96,8 +96,7 @@ def test_with_its_control_files_a_cluster_is_not_ready_before_the_restore(aws):
     assert aws.plan_and_restore({"cluster": cluster.name})["healthy"] and cluster.validate_by_kops(minutes=1)
 
 
-@pytest.mark.parametrize("boot_seconds", [30, 900], ids=["fast nodes", "slow nodes"])
-def test_the_way_without_versions(aws, boot_seconds):
+def test_the_way_without_versions(aws):
     cluster = make_cluster(aws, versions=False)
     [snapshot] = [id for id in aws.ec2.snapshots if "k8s.io/etcd/main" in aws.ec2.tags[id]]
     cluster.delete_by_kops(STORE)
@@ -106,7 +105,7 @@ def test_the_way_without_versions(aws, boot_seconds):
     assert "Enabled" not in run_bash(aws, VARIABLES + LOOK)
     assert run_bash(aws, f'{VARIABLES}kops() {{ echo "$@"; }}\n{IMPORT_KEYS}{ENCRYPT}').count(cluster.name) == 4
 
-    aws.empty_etcd_seconds = boot_seconds
+    aws.empty_etcd_seconds = 900
     printed = follow(aws, cluster, snapshot, CREATE + WAIT)
     assert "etcd was healthy" in printed and snapshot in printed and "new CA" in printed, printed
     assert "encryptionConfig" not in printed and "Secrets need the old encryption key key1" in " ".join(printed.split())

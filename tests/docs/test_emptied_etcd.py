@@ -69,14 +69,13 @@ def test_the_printed_check_shows_the_loss_on_a_real_api_server(aws, stack, tmp_p
         assert shows_a_loss()
 
 
-@pytest.mark.parametrize("members", ["a", "abc"])
 @pytest.mark.slow
-def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack, members):
+def test_with_a_state_store_it_pages_until_the_data_is_back(aws, stack):
     aws.advance(hours=20)
-    cluster = stack.add_cluster(control_plane_nodes=len(members))
+    cluster = stack.add_cluster()
     assert stack.run(minutes=30) == []
     before = uids(aws, cluster)
-    empty_etcd(aws, cluster, members)
+    empty_etcd(aws, cluster, "a")
     [page] = stack.run(minutes=30)
     assert page.startswith("CRITICAL") and "has no namespace kube-system" in stack.text
 

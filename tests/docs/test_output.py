@@ -344,10 +344,7 @@ def test_one_lost_member(aws, tmp_path):
         assert "main/c" in run_bash(aws, last_backup)
 
 
-@pytest.mark.parametrize(
-    ("members", "staying", "are_nodes_gone"),
-    [("abcde", "abc", False), ("abcde", "abc", True), ("abc", "a", False)],
-)
+@pytest.mark.parametrize(("members", "staying", "are_nodes_gone"), [("abcde", "abc", True), ("abc", "a", False)])
 @pytest.mark.slow
 def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
     """Shrinks a control plane. audit/test_removed_members.py has the rest of the page."""

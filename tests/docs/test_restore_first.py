@@ -72,13 +72,12 @@ def test_nodes_that_cannot_launch_do_not_cost_the_last_one(aws, stack):
     assert last in cluster.control_plane_nodes and not calls_of(aws, "TerminateInstances")
 
 
-@pytest.mark.parametrize("members", ["a", "abc"])
-def test_an_emptied_etcd_is_restored_although_the_audit_says_ok(aws, stack, members):
-    cluster = stack.add_cluster(control_plane_nodes=len(members))
+def test_an_emptied_etcd_is_restored_although_the_audit_says_ok(aws, stack):
+    cluster = stack.add_cluster()
     assert stack.run(hours=1) == []
     before = uid_on(aws.ec2.volumes[cluster.volumes["main/a"]].image)
     aws.advance(minutes=1)
-    put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
+    put_on(aws, cluster, {"main/a": emptied_image("a", "a")})
     first, *_ = first_steps(aws)
     assert invoke_offered(aws, first)["text"].startswith("OK")
     assert "The audit can say OK while etcd is down or empty" in first

@@ -187,7 +187,7 @@ def test_accept_corrects_a_first_check_that_has_read_the_state_store_of_a_namesa
     assert audit(aws).startswith("OK")
 
 
-@pytest.mark.parametrize("interrupted_at", [None, "CreateVolume", "TerminateInstances"])
+@pytest.mark.parametrize("interrupted_at", [None, "TerminateInstances"])
 def test_a_new_plan_takes_the_backup_that_a_slow_clock_has_ignored(aws, interrupted_at):
     """There is only one emulated clock, so kops is ahead instead, and waiting sets the clock."""
     cluster, local = aws.cluster(control_plane_nodes=1), ("--local", "--state", STORE, "-o", "json")

@@ -5,7 +5,7 @@ import hashlib
 import json
 from collections import Counter
 from datetime import timedelta
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -284,12 +284,11 @@ class Cluster:
             "timestamp": "1638935701000000000",
             "clusterSpec": {"memberCount": 3, "etcdVersion": "3.5.1"},
         }
-        # The SHA-256 is behind the database.
-        backup = gzip.compress(database + hashlib.sha256(database).digest(), 1)
-        for name, content in {"etcd.backup.gz": backup, "_etcd_backup.meta": json.dumps(meta)}.items():
-            self._aws.boto("s3", region).put_object(
-                **self.file_in(store, f"backups/etcd/{folder}/{name}"), Body=content
-            )
+        for name, content in {
+            "etcd.backup.gz": _packed(database),
+            "_etcd_backup.meta": json.dumps(meta).encode(),
+        }.items():
+            self._aws.put_file(region, **self.file_in(store, f"backups/etcd/{folder}/{name}"), Body=content)
 
     def _start_etcd(self, store: str, region: str, etcd_cluster: str, volume_id: str) -> None:
         """If the volume that was just attached completes a quorum, etcd-manager starts etcd and soon makes a backup."""
@@ -407,6 +406,12 @@ class Cluster:
                 _create_volume(self._aws, wanted)
             elif len(found) == 1:
                 self._aws.boto("ec2").create_tags(Resources=found, Tags=tag_list(wanted["tags"]))
+
+
+@lru_cache(maxsize=4)
+def _packed(database: bytes) -> bytes:
+    """The SHA-256 is behind the database."""
+    return gzip.compress(database + hashlib.sha256(database).digest(), 1)
 
 
 def _exists(s3: Any, file: dict[str, str]) -> bool:

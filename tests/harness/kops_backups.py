@@ -26,7 +26,7 @@ class KopsBackups:
     def write(self, at: datetime) -> None:
         for name in FILES:
             file = self.cluster.file_in(self.store, f"backups/etcd/main/{at:%FT%TZ}-000001/{name}")
-            self.s3.put_object(**file, Body=b"")
+            self.aws.put_file(self.aws.region, **file, Body=b"")
 
     def write_days(self, days: int) -> None:
         """One backup on each of so many days before today."""

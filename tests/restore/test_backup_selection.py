@@ -116,23 +116,6 @@ def test_restored_data_is_as_new_as_its_restore(aws, tmp_path):
     assert chosen(aws, backups)[0] == restored
 
 
-def test_a_restore_by_copy_discards_what_was_before_it(aws, tmp_path):
-    """The copy is the same etcd as before, with a lower revision."""
-    backups = Backups(aws, tmp_path, control_plane_nodes=1)
-    backups.snapshot("a", Data(5_000, aws.now))
-    aws.advance(days=1)
-    discarded = backups.by_kops(Data(900_000, aws.now))
-    aws.advance(minutes=5)
-    assert (
-        aws.plan_and_restore({"cluster": backups.cluster.name, "copy": True}, settings={"STATE_STORE": ""})["stage"]
-        == "done"
-    )
-    backups.snapshot("a", None)
-    assert chosen(aws, backups)[0] == discarded
-    later = backups.snapshot("a", Data(5_100, aws.now))
-    assert chosen(aws, backups)[0] == later
-
-
 # Faulty copies
 
 

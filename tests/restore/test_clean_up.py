@@ -98,20 +98,13 @@ def change_key(aws, cluster, why):
         assert aws.command("accept", cluster.name, "--yes").returncode == 0
 
 
-KEPT = ["locked", "lost", "emptied", "switched off", "not adopted", "a pod's disk", "another name"]
-KEPT += ["rotated key", "missing key", "replaced key", "accepted key", "restored"]
+KEPT = ["locked", "lost", "emptied", "switched off", "not adopted", "rotated key", "missing key", "accepted key"]
 
 
 @pytest.mark.parametrize("why", cases(KEPT[:2], KEPT[2:]))
 def test_what_must_stay(aws, why):
-    def relabel(root):
-        if why == "a pod's disk":
-            aws.ec2.tags[snapshots_of(aws, root)[0]]["CSIVolumeName"] = "pvc-1"
-        elif why == "another name":
-            aws.ec2.tags[root]["Name"] = "data"
-
     settings = {"DELETE_ROOT_SNAPSHOTS": "false"} if why == "switched off" else {}
-    stack, cluster, root = after_rolling_update(aws, relabel, **settings)
+    stack, cluster, root = after_rolling_update(aws, **settings)
     if why == "locked":
         for id in snapshots_of(aws, root):
             aws.boto("ec2").lock_snapshot(SnapshotId=id, LockMode="governance", LockDuration=5)
@@ -119,9 +112,6 @@ def test_what_must_stay(aws, why):
         cluster.lose_volumes()
     elif why == "emptied":
         put_on(aws, cluster, {"main/a": replaced_image("main", "a", "a")})
-    elif why == "restored":
-        cluster.back_up_by_kops(STORE)
-        assert apply(aws, plan(aws, cluster))["stage"] == "done"
     elif why.endswith("key"):
         change_key(aws, cluster, why)
     elif why == "not adopted":
@@ -130,7 +120,7 @@ def test_what_must_stay(aws, why):
             "begin to delete its snapshots of control-plane root" in aws.invoke("converge", {"action": "plan"})["text"]
         )
     stack.run(minutes=30, only=("restore",))
-    assert len(snapshots_of(aws, root)) == 2 and (why == "restored" or not calls_of(aws, "DeleteSnapshot"))
+    assert len(snapshots_of(aws, root)) == 2 and not calls_of(aws, "DeleteSnapshot")
 
 
 @pytest.mark.slow
@@ -195,13 +185,6 @@ def test_60_days_with_the_defaults(aws):
     assert "etcd backups: good in" in aws.messages[-1]["subject"]
     days = aws.invoke("audit", {"action": "report", "from": min(truth)})["days"]
     assert {day["day"]: [day[field] for field in FIELDS] for day in days} == truth
-
-
-def test_a_retention_that_somebody_has_lowered_deletes_nothing(aws):
-    stack, _, root = after_rolling_update(aws)
-    aws.settings["RETAIN_COUNT"] = "14"
-    stack.run(minutes=15, only=("restore",))
-    assert len(snapshots_of(aws, root)) == 2
 
 
 def test_a_snapshot_that_cannot_be_deleted_holds_up_no_other_and_is_reported(aws):

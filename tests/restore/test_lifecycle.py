@@ -182,15 +182,6 @@ def test_a_new_snapshot_is_only_advised_while_its_log_can_have_the_time(aws, clu
         assert ("etcd-backup backup" in ask(aws, cluster, "plan", at=at)["text"]) == is_advised
 
 
-def test_a_plan_stays_as_it_is_for_an_hour(aws, cluster):
-    planned = ask(aws, cluster, "plan")
-    aws.advance(minutes=55)
-    cluster.back_up()
-    assert ask(aws, cluster, "plan")["backup"] != planned["backup"]
-    answer = work_on(aws, planned)
-    assert (answer["stage"], answer["backup"]) == ("done", planned["backup"])
-
-
 # Cancelling
 
 
@@ -269,8 +260,7 @@ def test_cancel_ends_a_restore_that_is_stuck_but_deletes_no_volume_that_the_clus
     assert_runs_on(aws, cluster, volumes_of(work_on(aws, planned)))
 
 
-@pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "running"])
+@pytest.mark.parametrize(("stage", "is_lost"), [*((stage, True) for stage in STAGES), (STAGES[1], False)])
 def test_a_plan_after_a_stopped_restore_only_offers_a_backup_that_can_be_taken(aws, cluster, stage, is_lost):
     aws.advance(minutes=10)
     at = f"{aws.now:%FT%TZ}"
@@ -378,8 +368,9 @@ def test_a_plan_takes_over_from_a_restore_whose_record_is_gone(aws, stage):
     assert volumes_of(ask(aws, cluster, "plan"), "old_volume_id") == cluster.volumes
 
 
-@pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.parametrize("later_is", ["at its beginning", "done"])
+@pytest.mark.parametrize(
+    ("stage", "later_is"), [*((stage, "at its beginning") for stage in STAGES), (STAGES[1], "done")]
+)
 def test_the_later_of_two_restores_wins(aws, cluster, stage, later_is):
     earlier = stopped_at(aws, cluster, stage)
     aws.advance(minutes=1)

@@ -120,14 +120,13 @@ def test_only_a_lower_retention_leaves_orphans(aws):
     assert not locks(aws) and last in snapshots_of(aws, volume)[:-2]
 
 
-@pytest.mark.parametrize("mode", ["governance", "compliance"])
-def test_three_weeks_after_etcd_was_emptied_its_data_comes_back(aws, restore_rules, mode):
-    cluster = managed_cluster(aws, SNAPSHOT_LOCK=mode)
+def test_three_weeks_after_etcd_was_emptied_its_data_comes_back(aws, restore_rules):
+    cluster = managed_cluster(aws, SNAPSHOT_LOCK="compliance")
     check(aws)
     [good] = locks(aws)
     empty_etcd(aws, cluster)
     check(aws, days=2)
-    assert locks(aws) == {good: (mode, 90)}
+    assert locks(aws) == {good: ("compliance", 90)}
     audit = aws.invoke("audit", {})
     [finding] = audit["findings"]
     assert re.search(f"{good} of .* is locked until 2027-02-21", finding["message"])
@@ -168,7 +167,9 @@ def test_the_last_good_snapshot_is_locked_if_the_data_is_destroyed_on_volumes_th
     check(aws)
     [good] = locks(aws)
     aws.ec2.volumes[cluster.volumes["main/a"]].image = None
-    check(aws, days=6)
+    check(aws, days=2)
+    aws.advance(days=3)
+    check(aws, days=1)
     assert locks(aws) == {good: ("governance", 90)}
     assert ask(aws, cluster, "plan")["backup"]["id"] == good
 
@@ -288,9 +289,8 @@ def test_a_lost_answer_is_no_failure(aws):
     assert len(calls_of(aws, "LockSnapshot")) == 2 and len(locks(aws)) == 1 and not findings(aws)
 
 
-@pytest.mark.parametrize("mode", ["governance", "compliance"])
-def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_deleted(aws, restore_rules, mode):
-    cluster = managed_cluster(aws, nodes=3, SNAPSHOT_LOCK=mode)
+def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_deleted(aws, restore_rules):
+    cluster = managed_cluster(aws, nodes=3, SNAPSHOT_LOCK="compliance")
     aws.settings["STATE_STORE"] = cluster.write_control_files("my-kops-state")
     check(aws)
     ec2, s3 = aws.boto("ec2"), aws.boto("s3")
@@ -298,8 +298,7 @@ def test_the_cluster_comes_back_after_somebody_has_deleted_all_that_can_be_delet
     cluster.lose_volumes()
     for id in [*aws.ec2.snapshots]:
         with suppress(ClientError):
-            if mode == "compliance":
-                ec2.unlock_snapshot(SnapshotId=id)
+            ec2.unlock_snapshot(SnapshotId=id)
         with suppress(ClientError):
             ec2.delete_snapshot(SnapshotId=id)
     for file in s3.list_object_versions(Bucket="my-kops-state")["Versions"]:

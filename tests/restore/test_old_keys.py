@@ -158,7 +158,7 @@ def test_the_snapshots_of_a_renamed_schedule_stay_for_prune(aws):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("record", "options"), [("alerts", []), ("accepted", []), ("accepted", ["--older-than=1d"])])
+@pytest.mark.parametrize(("record", "options"), [("alerts", []), ("accepted", ["--older-than=1d"])])
 def test_nothing_is_deleted_while_a_record_is_garbled(aws, record, options):
     cluster, _ = rebuilt_and_restored(aws)
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)

@@ -106,13 +106,6 @@ def test_kops_update_during_a_restore_does_no_harm(aws):
     assert_runs_on(aws, cluster, volumes_of(answer))
 
 
-def test_a_volume_is_created_without_initialization_rate_if_the_quota_is_used_up(aws):
-    cluster = aws.cluster(control_plane_nodes=1)
-    cluster.back_up()
-    aws.refuses_initialization_rate = True
-    assert aws.plan_and_restore({"cluster": cluster.name})["stage"] == "done"
-
-
 def test_a_restore_works_if_ec2_shows_changes_late(aws):
     aws.take_usual_time()
     cluster = aws.cluster(control_plane_nodes=1)

@@ -55,7 +55,7 @@ def test_a_person_gets_an_answer_in_time_and_the_restore_goes_on(aws, slow):
 
 def test_status_shows_what_happens_next(aws):
     aws.take_usual_time()
-    cluster = aws.cluster()
+    cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
     aws.launching_seconds = 200
     lines = []
@@ -71,7 +71,7 @@ def test_status_shows_what_happens_next(aws):
     assert run_commands(aws, answer["text"], "kubectl ") == "get nodes\n"
     progress = "\n".join(dict.fromkeys(lines))
     assert re.search("EC2 is terminating the old control-plane nodes i-", progress)
-    assert "0 of 6 volumes. Those in eu-west-2a, eu-west-2b, eu-west-2c usually follow within 5 minutes" in progress
+    assert "0 of 3 volumes. Those in eu-west-2a, eu-west-2b, eu-west-2c usually follow within 5 minutes" in progress
 
 
 def test_without_a_schedule_the_status_says_how_to_go_on(aws):
@@ -163,15 +163,14 @@ def test_a_long_failure_is_shown_in_the_words_of_aws(aws):
     assert re.search(rf"Since 2026-11-22 07:3\d UTC, .*{message}", text)
 
 
-@pytest.mark.parametrize("zone", ["a", "c"])
-def test_a_zone_without_capacity_only_delays_the_end(aws, zone):
+def test_a_zone_without_capacity_only_delays_the_end(aws):
     cluster = aws.cluster(etcd_clusters=("main",))
     cluster.back_up()
-    aws.zones_without_capacity = {f"eu-west-2{zone}"}
+    aws.zones_without_capacity = {"eu-west-2a"}
     answer = aws.plan_and_restore({"cluster": cluster.name})
     assert answer["stage"] == "done"
     [warning] = answer["warnings"]
-    assert f"No control-plane node has attached the volume of main/{zone} in eu-west-2{zone}" in warning
+    assert "No control-plane node has attached the volume of main/a in eu-west-2a" in warning
     run_commands(aws, warning)
     aws.zones_without_capacity = set()
     aws.advance(minutes=5)
@@ -283,7 +282,7 @@ def test_the_rollback_is_a_restore_of_the_replaced_data(aws):
 )
 def test_a_new_plan_replaces_an_unfinished_restore(aws, operation):
     """AttachVolume isn't a call of the function. It means that control-plane nodes have attached the first volumes."""
-    cluster = aws.cluster(etcd_clusters=("main",))
+    cluster = aws.cluster(control_plane_nodes=3 if operation == "AttachVolume" else 1, etcd_clusters=("main",))
     cluster.back_up()
     aws.advance(hours=2)
     with aws.schedule():

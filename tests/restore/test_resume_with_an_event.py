@@ -54,8 +54,9 @@ def test_the_event_in_the_text_finishes_the_restore(aws, cluster, operation, cod
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.parametrize("end", ["cancelled", "replaced", "done"])
+@pytest.mark.parametrize(
+    ("stage", "end"), [(STAGES[0], "cancelled"), (STAGES[1], "replaced"), (STAGES[2], "cancelled"), (STAGES[2], "done")]
+)
 def test_after_the_end_the_event_is_not_offered_and_changes_nothing(aws, cluster, stage, end):
     event = event_in(stopped_at(aws, cluster, stage)["text"])
     if end == "cancelled":

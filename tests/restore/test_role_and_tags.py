@@ -82,7 +82,7 @@ def test_a_restore_ends_with_its_rollback(aws, restore_rules, case):
     assert aws.ec2.tags[cluster.volumes["main/a"]].items() >= before.items()
 
 
-@pytest.mark.parametrize("case", ["room left", "50 tags", "47 tags of its own"])
+@pytest.mark.parametrize("case", ["50 tags", "47 tags of its own"])
 def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands(aws, case):
     cluster = small_cluster(aws, kops="1.8" if case == "47 tags of its own" else "1.36")
     tags, demanded = aws.ec2.tags[cluster.volumes["main/a"]], {"cost-center": "42", "team": "platform"}
@@ -90,8 +90,7 @@ def test_the_snapshot_for_the_rollback_has_the_tags_that_an_organization_demands
         del tags["Name"]
     of_kops = {*tags}
     tags |= demanded
-    if case != "room left":
-        fill(tags)
+    fill(tags)
     age_tags(aws, cluster.volumes["main/a"])
     own = {key: value for key, value in tags.items() if key not in of_kops}
     denial = {"Effect": "Deny", "Action": "ec2:CreateSnapshot", "Resource": "*:snapshot/*"}

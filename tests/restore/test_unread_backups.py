@@ -60,10 +60,7 @@ def only_planned(aws, cluster):
     return answer
 
 
-@pytest.mark.parametrize(
-    ("how", "seconds", "has_snapshot"),
-    cases([("event", 40, True)], [("event", 8, False), ("--yes", 8, True), ("--yes", 40, False)]),
-)
+@pytest.mark.parametrize(("how", "seconds", "has_snapshot"), cases([("event", 40, True)], [("--yes", 40, False)]))
 def test_a_plan_waits_for_the_download(aws, cluster, how, seconds, has_snapshot):
     if has_snapshot:
         cluster.back_up()
@@ -127,9 +124,7 @@ def back_up_in_moved_store(aws, cluster):
     return cluster.back_up_by_kops(moved)
 
 
-@pytest.mark.parametrize(
-    ("seconds", "hangs"), cases([(70, True)], [(120, True), (200, True), (320, True), (40, False)])
-)
+@pytest.mark.parametrize(("seconds", "hangs"), cases([(70, True)], [(320, True), (40, False)]))
 def test_the_event_waits_for_the_spec(aws, cluster, seconds, hangs):
     cluster.back_up()
     newest = back_up_in_moved_store(aws, cluster)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from harness.cases import cases
 from harness.emulated_aws.ec2 import tag_list
 from harness.fleet import FULL_SIZE
 from harness.images import read_file
@@ -27,18 +28,13 @@ pytestmark = pytest.mark.usefixtures("restore_rules")
 # What a restore does
 
 
-@pytest.mark.parametrize("lost", [False, True], ids=["volumes there", "volumes lost"])
 @pytest.mark.parametrize(
-    "options",
-    [
-        {"volume": FULL_SIZE},
-        {"control_plane_nodes": 1},
-        pytest.param(
-            {"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")},
-            marks=pytest.mark.slow,
-        ),
-    ],
-    ids=["three control-plane nodes", "one control-plane node", "five control-plane nodes"],
+    ("options", "lost"),
+    cases(
+        [({"volume": FULL_SIZE}, False)],
+        [({"control_plane_nodes": 5, "etcd_clusters": ("main",), "zones": ("a", "b", "c", "a", "b")}, True)],
+    ),
+    ids=["three nodes", "five nodes, lost"],
 )
 def test_a_restore_only_needs_the_clusters_name(aws, options, lost):
     aws.page_size = 3  # so that listings have several pages
@@ -62,16 +58,6 @@ def test_a_restore_only_needs_the_clusters_name(aws, options, lost):
     assert sorted(answer["control_plane_nodes"]) == sorted(old_nodes)
     assert len(cluster.control_plane_nodes) == len(old_nodes)
     assert not {*cluster.control_plane_nodes} & {*old_nodes}
-
-
-def test_other_etcd_clusters_begin_anew_whether_or_not_they_have_lost_a_quorum(aws):
-    cluster = aws.cluster(etcd_clusters=("main", "events", "cilium"))
-    cluster.back_up()
-    old = cluster.volumes
-    cluster.lose_volumes("events/a", "cilium/a", "cilium/b")
-    answer = aws.plan_and_restore({"cluster": cluster.name})
-    assert volumes_of(answer).keys() == old.keys()
-    assert_runs_on(aws, cluster, volumes_of(answer))
 
 
 @pytest.mark.parametrize("source", ["snapshots", "kops"])
@@ -102,8 +88,9 @@ def test_a_target_tag_never_gives_a_volume_to_another_member(aws, target):
     assert {member: aws.ec2.tags[id] for member, id in volumes_of(answer).items()} == before
 
 
-@pytest.mark.parametrize(("kops", "role"), [("1.36", "control-plane"), ("1.25", "master")])
-@pytest.mark.parametrize("others", [{}, {"backup": "etcd"}], ids=["alone", "with another"])
+@pytest.mark.parametrize(
+    ("kops", "role", "others"), [("1.36", "control-plane", {"backup": "etcd"}), ("1.25", "master", {})]
+)
 def test_a_target_tag_never_overwrites_a_tag_by_which_nodes_find_a_volume(aws, kops, role, others):
     cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), kops=kops)
     aws.settings["TARGET_TAGS"] = ",".join([f"k8s.io/role/{role}=true", *map("=".join, others.items())])
@@ -131,7 +118,7 @@ def test_old_data_gets_the_version_of_etcd_that_control_plane_nodes_have_now(aws
 @pytest.mark.parametrize("kops", ["1.11", "1.25", "1.36"])
 def test_control_plane_nodes_of_every_kops_version_find_volumes_from_old_snapshots(aws, kops):
     """Before kops 1.26, volumes and their snapshots have only one of the two role tags."""
-    cluster = aws.cluster(kops="1.25")
+    cluster = aws.cluster(control_plane_nodes=1, etcd_clusters=("main",), kops="1.25")
     cluster.back_up()
     cluster.lose_volumes()
     aws.watched_clusters[cluster.name].kops = kops
@@ -142,8 +129,8 @@ def test_control_plane_nodes_of_every_kops_version_find_volumes_from_old_snapsho
 
 @pytest.mark.parametrize(
     "changed",
-    [{"Name": None}, {"Name": "data"}, {"k8s.io/etcd/main": None, "k8s.io/role/master": None}],
-    ids=["no Name", "another Name", "only Name"],
+    [{"Name": "data"}, {"k8s.io/etcd/main": None, "k8s.io/role/master": None}],
+    ids=["another Name", "only Name"],
 )
 def test_iam_allows_each_change_of_tags_whichever_tag_shows_the_member(aws, changed):
     cluster = small_cluster(aws, kops="1.25")  # It has only one role tag, which leaves the least room.

@@ -30,6 +30,7 @@ from moto.core.botocore_stubber import MockRawResponse
 from moto.core.exceptions import ServiceException
 from moto.core.model_instances import reset_model_data
 from moto.ec2.models import ec2_backends
+from moto.s3.models import s3_backends
 
 from . import control_plane, dlm, ebs, ec2, invoke, kms, other_services, replication, s3
 from .by_moto import answer_by_moto
@@ -386,6 +387,16 @@ class EmulatedAws:
             client.meta.events.register("before-send", partial(self._answer_boto, scope))
             self._clients[service, region] = client
         return self._clients[service, region]
+
+    def put_file(self, region: str, **parameters: Any) -> None:
+        """`put_object` with a `Bucket`, a `Key` and bytes. For a plain bucket, it skips boto3, which is much slower."""
+        backend = s3_backends[self.account]["aws"]
+        bucket = backend.buckets.get(parameters["Bucket"])
+        if not bucket or getattr(bucket, "replication", None) or bucket.encryption or bucket.policy:
+            self.boto("s3", region).put_object(**parameters)
+            return
+        with self.server.lock:
+            backend.put_object(bucket.name, parameters["Key"], parameters["Body"])
 
     def _answer_boto(self, scope: str, request: AWSPreparedRequest, **_: Any) -> AWSResponse:
         EmulatedAws.calls_of_process += 1

@@ -93,6 +93,7 @@ def _block(path: str, index: int, _changed_ns: int) -> tuple[bytes, str, bool]:
     return data, _checksum(data), bool(_RENEWED.search(data)) or _LAST_KEY in data
 
 
+@lru_cache(maxsize=32)
 def _checksum(data: bytes) -> str:
     return base64.b64encode(hashlib.sha256(data).digest()).decode()
 
