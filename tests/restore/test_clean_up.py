@@ -61,16 +61,14 @@ def snapshots_of(aws, volume):
     return [id for id, snapshot in aws.ec2.snapshots.items() if snapshot.volume_id == volume]
 
 
-def after_rolling_update(aws, before_it=lambda root: None, **settings):
+def after_rolling_update(aws, **settings):
     """The replaced node's root volume has two daily snapshots, which are past their retention."""
     stack = Stack(aws, RETAIN_COUNT="2", HOURLY_RETAIN_COUNT="0", **settings)
     cluster = stack.add_cluster()
     [node] = cluster.control_plane_nodes
     root = root_of(aws, node)
     stack.run(minutes=15)
-    aws.advance(days=1)
-    before_it(root)
-    aws.advance(days=1)
+    aws.advance(days=2)
     aws.boto("ec2").terminate_instances(InstanceIds=[node])
     aws.advance(days=3)
     assert len(snapshots_of(aws, root)) == 2
