@@ -6,6 +6,7 @@ mod checks;
 mod deadlines;
 mod etcd;
 mod incidents;
+mod kops_days;
 mod ledger;
 mod output;
 mod policy;

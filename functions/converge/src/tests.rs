@@ -348,6 +348,19 @@ fn the_whole_policy_is_compared() {
 }
 
 #[test]
+fn only_the_id_of_the_present_plan_is_consent() {
+    let (mut lower, actual) = (settings(), converged());
+    lower.daily.retain_count = 7;
+    let applied = |plan_id| {
+        let found = decide(&lower, "aws", "123456789012", &actual, &Event { action: Some(Action::Apply), plan_id });
+        (found.action, found.has_consent)
+    };
+    assert_eq!(applied(Some(decision(&lower, &actual).plan_id)), (Action::Apply, true));
+    assert_eq!(applied(Some(decision(&settings(), &actual).plan_id)), (Action::Plan, false));
+    assert_eq!(applied(None), (Action::Plan, false));
+}
+
+#[test]
 fn nothing_that_exists_is_changed_without_consent() {
     type Change<'a> = &'a dyn Fn(&mut Actual);
     let disabled = |actual: &mut Actual| actual.dlm_policies[0].state = "DISABLED".to_owned();

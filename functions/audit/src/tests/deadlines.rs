@@ -156,6 +156,8 @@ fn hourly_snapshots_that_stop_are_a_warning_after_three_runs() {
     assert_eq!(world.run("15m"), "WARNING: snapshots have stopped for k8s");
     assert_eq!(world.until("17:00").set("RETAIN_COUNT=20").converge().run("30m"), "");
     assert!(world.text().starts_with("WARNING: snapshots have stopped"));
+    world.delete_policy().run("30m");
+    assert!(world.is_open("hourly_runs_stopped", "warning"));
 }
 
 #[test]
@@ -337,4 +339,5 @@ fn wrong_tags_that_hide_snapshots_stay_open_while_dlm_is_stopped() {
         "CRITICAL: volume tag wrong for k8s"
     );
     assert_eq!(pages(&world.advance("30m").delete_policy().run("1h")), "CRITICAL: policy missing");
+    assert!(world.is_open("volume_tags", "critical"));
 }

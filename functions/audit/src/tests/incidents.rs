@@ -4,7 +4,7 @@ use etcd_backup_core::backup::{Reason, Verification};
 use etcd_backup_core::cluster::Volume;
 use etcd_backup_core::dlm::Stop;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::restore::Problem;
+use etcd_backup_core::restore::{Problem, Restore, Stage};
 use etcd_backup_core::schedule::Command;
 use etcd_backup_core::state_store::{CREATED, LostFiles, SPEC, StateStoreWarning};
 use serde_json::json;
@@ -258,6 +258,22 @@ fn an_outage_is_not_resolved_by_parking_or_by_a_restore_alone() {
 }
 
 #[test]
+fn stopped_backups_are_not_resolved_by_stopping_and_starting_the_instances() {
+    let mut world = running();
+    world.advance("30m").kops().is_working = false;
+    assert_eq!(world.run("90m"), STOPPED);
+    world.records().daily_run.entries[0].stopped_at = Some(world.now);
+    assert_eq!(world.run("30m"), "");
+}
+
+#[test]
+fn a_check_from_before_blank_volumes_says_nothing_about_their_etcd() {
+    let mut world = running();
+    world.lose("k8s", "").advance("1m").update_by_kops().attach("k8s", "").fill_volumes().begin_anew();
+    assert_eq!(world.advance("15m").look().audit().clusters[0].restorable, None);
+}
+
+#[test]
 fn a_node_that_is_replaced_again_and_again_is_not_starting_for_ever() {
     each([0, 1, 2], |attached_in_thirds| {
         let mut world = running();
@@ -337,13 +353,6 @@ fn a_warning_does_not_delay_resolved() {
     assert_eq!(world.run("30m"), "");
 }
 
-/// Whether the audit still has an open finding whose cause begins like this, and hasn't seen it clear.
-fn is_open(world: &World, cause: &str) -> bool {
-    let sent = json!(world.memory.of(&Some("k8s".into())).history.sent);
-    let is_it = |sent: &&serde_json::Value| sent["key"].to_string().contains(cause);
-    sent.as_array().unwrap().iter().find(is_it).is_some_and(|sent| sent["clear_since"].is_null())
-}
-
 #[test]
 fn a_fault_of_the_state_store_is_not_over_because_its_rule_cannot_look() {
     type Change = fn(&mut World);
@@ -369,7 +378,7 @@ fn a_fault_of_the_state_store_is_not_over_because_its_rule_cannot_look() {
         fault(world.advance("1h"));
         assert_eq!(world.run("30m"), UNSAFE);
         hide(&mut world);
-        assert!(!world.run("45m").contains("RESOLVED") && is_open(&world, cause));
+        assert!(!world.run("45m").contains("RESOLVED") && world.is_open(cause, "critical"));
     });
 }
 
@@ -445,4 +454,27 @@ fn a_tag_that_stops_another_policy_hides_no_stop_of_ours() {
     world.tag("dev", "main", "SnapshotCreator=kops").dlm.misses_runs = true;
     assert!(world.until("07:25").run("30m").contains("CRITICAL: snapshot missing for k8s"));
     assert!(world.text().contains(&format!("the DLM policy {id} also adds it")));
+}
+
+#[test]
+fn an_unfinished_restore_is_not_resolved_while_its_nodes_start() {
+    let mut world = running();
+    let mut restore = Restore::new(super::plan("22T09:00"), world.now);
+    restore.begin_stage(Stage::ReplacingControlPlane, world.now);
+    restore.problem = denied("ec2:TerminateInstances");
+    world.records().restores.add(restore);
+    assert_eq!(pages(&world.run("1h")), "CRITICAL: restore unfinished for k8s");
+    world.restore().detach("k8s", "");
+    assert!(!world.run("15m").contains("RESOLVED") && world.is_open("restore_unfinished", "critical"));
+    assert_eq!(world.attach("k8s", "").run("45m"), "RESOLVED: restore unfinished for k8s");
+}
+
+#[test]
+fn resolved_names_the_daily_runs_that_were_missed() {
+    let mut world = World::running(1, "a", "");
+    world.until("20:00").dlm.misses_runs = true;
+    world.until("07:20").run("30m");
+    world.dlm.misses_runs = false;
+    assert_eq!(pages(&world.advance("30m").run("2h")), "RESOLVED: snapshot missing for k8s");
+    assert!(world.message().contains("DLM has missed 1 daily run: 2026-11-24 06:00 UTC."));
 }

@@ -166,6 +166,7 @@ fn a_warning_about_a_gap_is_not_told_again_after_a_day_without_snapshots() {
     world.dlm.misses_runs = true;
     assert_eq!(world.until("07:15").run("45m"), "CRITICAL: snapshot missing for k8s");
     world.advance("1d 1h").run("15m");
+    assert!(world.is_open("deletion", "warning"));
     world.advance("1d").run("15m");
     world.dlm.misses_runs = false;
     world.advance("1d").run("45m");

@@ -282,6 +282,13 @@ impl World {
         lines.find_map(|line| line[name].as_u64().filter(|_| line.get("Cluster").is_none()))
     }
 
+    /// Whether a finding of `k8s` with this cause and severity was sent, and the last audit hasn't seen it clear.
+    pub fn is_open(&self, cause: &str, severity: &str) -> bool {
+        let sent = json!(self.memory.of(&Some("k8s".into())).history.sent);
+        let is_it = |sent: &&Value| [cause, severity].iter().all(|word| sent["key"].to_string().contains(word));
+        sent.as_array().unwrap().iter().filter(is_it).any(|sent| sent["clear_since"].is_null())
+    }
+
     /// The report from the first day until today.
     pub fn report(&self) -> Report {
         let (from, to) = (jiff::civil::date(2026, 11, 22), TimeZone::UTC.to_datetime(self.now).date());

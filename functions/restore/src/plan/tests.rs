@@ -181,6 +181,14 @@ fn newer_backups_that_cannot_be_used_hold_a_plan() {
     ] {
         assert_eq!(hold(&example::event(), |it| with(steps, it)).split(':').next().unwrap(), expected, "{steps}");
     }
+    // Without an accepted cluster, only the older backups would show that etcd was emptied.
+    for (steps, expected) in [("a 06:00 +, b 05:59 !", ""), ("a 06:00 +, a 03:00 !", "MayBeEmptied")] {
+        let with_warning = |it: &mut Situation| {
+            with(steps, it);
+            it.warnings.push(Warning::Backup(BackupWarning::OlderUnreadable(Default::default())));
+        };
+        assert_eq!(hold(&example::event(), with_warning), expected, "{steps}");
+    }
 }
 
 #[test]
