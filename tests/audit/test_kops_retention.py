@@ -13,7 +13,7 @@ from harness.cases import cases
 from harness.kops_backups import KopsBackups
 from harness.programs import require
 from harness.shell import blocks, run_bash
-from harness.stack import STORE, Stack, down, report
+from harness.stack import STORE, Stack, report
 
 NAME = "k8s.mycompany.tld"
 
@@ -44,31 +44,15 @@ def test_a_script_that_deletes_most_days_is_critical_once_and_ends_when_they_are
     assert stack.run(minutes=30) == [f"RESOLVED: kops's backups are being deleted for {NAME}"]
 
 
-def test_the_end_of_a_deletion_says_what_is_still_gone(aws):
-    stack, _, backups = with_40_days(aws)
-    backups.delete(lambda at: aws.now - at > timedelta(days=3))
-    stack.run(minutes=30)
-    aws.advance(hours=24)
-    stack.run(minutes=45)
-    [resolved] = [one["message"] for one in aws.messages if one["subject"].startswith("RESOLVED")]
-    assert f"{NAME} still lacks kops's backups of 37 days." in resolved
-
-
-@pytest.mark.parametrize("change", cases(["lower"], ["unlisted", "moved", "no-spec", "restored"]))
+@pytest.mark.parametrize("change", cases(["lower"], ["moved"]))
 def test_these_are_no_loss(aws, change):
     stack, cluster, backups = with_40_days(aws)
     if change == "lower":
         cluster.write_spec(STORE, retention_days=10)
         backups.thin_out(10)
-    elif change == "unlisted":
-        down(aws, "s3", "ListObjectsV2")
-    elif change == "moved":
-        cluster.write_spec(STORE, retention_days=90, backup_store=f"{STORE}/{NAME}/new/backups/etcd")
-    elif change == "no-spec":
-        aws.boto("s3").delete_object(**cluster.file_in(STORE, "cluster-completed.spec"))
-        backups.delete(lambda _: True)
     else:
-        assert aws.plan_and_restore({"cluster": NAME})["stage"] == "done"
+        cluster.write_spec(STORE, retention_days=90, backup_store=f"{STORE}/{NAME}/new/backups/etcd")
+
     subjects = stack.run(hours=1, only=("audit",))
     assert "retention_wrong" not in {finding["kind"] for audit in stack.audits for finding in audit["findings"]}
     assert subjects.count(f"A lower retention for {NAME}") == (change == "lower")

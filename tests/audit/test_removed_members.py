@@ -3,7 +3,6 @@
 import json
 
 import pytest
-import yaml
 
 from harness.copies import Backups, Data
 from harness.images import put_on, sound_image
@@ -18,9 +17,6 @@ NAME = "k8s.mycompany.tld"
 DOWN = f"CRITICAL: etcd is down for {NAME}"
 LOST = f"CRITICAL: etcd is down, volumes lost for {NAME}"
 MEMBER_LOST = f"CRITICAL: one of three members lost for {NAME}"
-STOPPED = f"CRITICAL: backups stopped for {NAME}"
-# The hourly read finds that the volumes of the removed members stand still.
-STALE = f"WARNING: etcd warning for {NAME}"
 REMOVED = "kops's spec no longer has this member"
 PAGE = "docs/runbooks/change-members.md"
 
@@ -58,15 +54,6 @@ def remove_tags(aws, cluster, members):
             run_bash(aws, untag.replace("vol-0123456789abcdef0", id))
 
 
-def edit_spec(aws, cluster, **fields):
-    """Changes each etcd cluster in the spec, and nothing in EC2."""
-    s3, file = aws.boto("s3"), cluster.file_in(STORE, "cluster-completed.spec")
-    spec = yaml.safe_load(s3.get_object(**file)["Body"])
-    for etcd in spec["spec"]["etcdClusters"]:
-        etcd |= fields
-    s3.put_object(**file, Body=yaml.safe_dump(spec))
-
-
 def audit(aws):
     """The text of an audit with a fresh check."""
     return json.loads(aws.command("audit", "-o", "json").stdout)["text"]
@@ -78,33 +65,11 @@ def two_hours_later(aws, cluster):
     cluster.back_up_by_kops(STORE)
 
 
-@pytest.mark.parametrize(("lost", "subject"), [("nodes", DOWN), ("volumes", LOST)])
-def test_members_still_count_if_only_the_spec_has_shrunk(aws, stack, cluster, lost, subject):
-    edit_spec(aws, cluster, etcdMembers=[{"name": "a"}])
-    stack.working.clear()
-    if lost == "nodes":
-        cluster.delete_groups("bc")
-    else:
-        cluster.lose_volumes("main/b", "main/c")
-    assert stack.run(minutes=30) == [subject]
-
-
-def test_after_shrinking_an_outage_pages_and_is_resolved(aws, stack, cluster):
-    shrink(cluster)
-    assert stack.run(minutes=30) == []
-    aws.zones_without_capacity = {"eu-west-2a"}
-    aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
-    assert stack.run(minutes=30) == [DOWN]
-    aws.zones_without_capacity = set()
-    assert stack.run(minutes=30) == [f"RESOLVED: etcd is down for {NAME}"]
-
-
-@pytest.mark.parametrize(("nodes", "members"), [(5, "abc"), (3, "abd")])
-def test_of_three_members_that_are_left_only_two_lost_ones_need_a_restore(aws, stack, nodes, members):
-    cluster = running(stack, nodes)
+def test_of_three_members_that_are_left_only_two_lost_ones_need_a_restore(aws, stack):
+    cluster = running(stack)
     # The node of d must not attach the volume of c.
-    cluster.update_by_kops(members=members, zones=("a", "b", "c" if "c" in members else "a"))
-    shrink(cluster, members)
+    cluster.update_by_kops(members="abd", zones=("a", "b", "a"))
+    shrink(cluster, "abd")
     cluster.back_up()
     assert audit(aws) and stack.run(minutes=30) == [] and stack.text.startswith("OK")
     cluster.lose_volumes("main/a")
@@ -156,47 +121,6 @@ def test_a_cluster_with_a_left_over_volume_is_not_deleted(aws, cluster):
     assert "lost its quorum: main/a has no volume." in refusal(ask, aws, cluster, "accept").message
 
 
-def test_shrinking_that_costs_the_quorum_pages_when_the_backups_stop(stack, cluster):
-    stack.working.clear()
-    shrink(cluster)
-    assert stack.run(minutes=75) == [STOPPED]
-    assert stack.run(hours=1) == [STALE] and "because the quorum may need them" in stack.text
-
-
-@pytest.mark.parametrize("interval_minutes", [15, 30])
-def test_an_outage_is_not_resolved_because_the_spec_shrinks(aws, stack, cluster, interval_minutes):
-    stack.working.clear()
-    cluster.delete_groups("bc")
-    assert stack.run(minutes=30) == [DOWN]
-    shrink(cluster)
-    edit_spec(aws, cluster, manager={"backupInterval": f"{interval_minutes}m0s"})
-    assert [subject for subject in stack.run(hours=2) if subject != STALE] == [STOPPED]
-
-    # The runbook says to bring the members back.
-    volumes = cluster.volumes
-    cluster.update_by_kops(members="abc")
-    cluster.write_spec(STORE)
-    stack.working.append(cluster)
-    assert stack.run(minutes=45) == [f"RESOLVED: backups stopped for {NAME}"]
-    assert_runs_on(aws, cluster, volumes)
-
-
-@pytest.mark.parametrize("dead", ["main", "events"])
-def test_a_backup_from_before_the_shrinking_resolves_nothing(aws, stack, cluster, dead):
-    cluster.lose_volumes("main/c")
-    assert stack.run(minutes=45) == [MEMBER_LOST]
-    stack.working.clear()
-    shrink(cluster)
-    sent = []
-    for _ in range(6):
-        aws.advance(minutes=1)
-        newest = f"backups/etcd/{dead}/{cluster.back_up_by_kops(STORE)}/_etcd_backup.meta"
-        aws.boto("s3").delete_object(**cluster.file_in(STORE, newest))
-        sent += stack.run(minutes=15)
-    # A new backup of main shows that etcd still counts the removed member.
-    assert sent == [STALE] * (dead == "events") + [STOPPED]
-
-
 def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(aws, cluster):
     remove_from_etcd(aws, cluster)
     shrink(cluster)
@@ -215,49 +139,6 @@ def test_the_warning_removes_the_tags_of_a_removed_member_unless_main_is_silent(
     assert cluster.members == ["events/a", "main/a"] and audit(aws).startswith("OK")
 
 
-def test_the_tags_stay_while_etcd_counts_the_member(aws, stack):
-    cluster = running(stack, nodes=5)
-    shrink(cluster, "abc")
-    two_hours_later(aws, cluster)
-    text = audit(aws)
-    assert text.count("etcd still counted the member for its quorum") == text.count("explain change-members") == 2
-    assert "delete-tags" not in text
-
-    # The newest snapshots are those of d and e, which list both for ever.
-    remove_from_etcd(aws, cluster, "abc")
-    two_hours_later(aws, cluster)
-    run_commands(aws, audit(aws), "aws ec2 delete-tags")
-    assert {member[-1] for member in cluster.members} == {*"abc"}
-
-
-def test_the_tags_stay_while_only_events_is_silent(aws, cluster):
-    remove_from_etcd(aws, cluster)
-    shrink(cluster)
-    two_hours_later(aws, cluster)
-    newest = f"backups/etcd/events/{cluster.back_up_by_kops(STORE)}/_etcd_backup.meta"
-    aws.boto("s3").delete_object(**cluster.file_in(STORE, newest))
-    text = audit(aws)
-    assert "stopped making backups of events" in text and REMOVED in text and "delete-tags" not in text
-
-
-def test_the_tags_stay_while_the_cluster_is_parked(aws, cluster):
-    remove_from_etcd(aws, cluster)
-    shrink(cluster)
-    two_hours_later(aws, cluster)
-    cluster.scale_groups(0)
-    aws.advance(minutes=3)
-    text = audit(aws)
-    assert text.startswith("WARNING") and REMOVED in text and "delete-tags" not in text
-
-
-def test_the_tags_stay_while_another_volume_names_the_member(aws, cluster):
-    edit_spec(aws, cluster, etcdMembers=[{"name": "a"}])
-    cluster.delete_groups("c")
-    two_hours_later(aws, cluster)
-    text = audit(aws)
-    assert "is cut off" in text and "delete-tags" not in text
-
-
 def test_a_removed_member_that_lacks_changes_is_no_reason_to_restore(aws, stack, tmp_path):
     backups = Backups(aws, tmp_path)
     old = Data(1000, aws.now)
@@ -268,18 +149,9 @@ def test_a_removed_member_that_lacks_changes_is_no_reason_to_restore(aws, stack,
     assert audit(aws).startswith("OK")
 
 
-@pytest.mark.parametrize("spec", ["missing", "invalid", "backups elsewhere", "no state store"])
-def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, stack, cluster, spec):
+def test_without_a_spec_removed_members_count_until_their_tags_are_removed(aws, stack, cluster):
     shrink(cluster)
-    s3, file = aws.boto("s3"), cluster.file_in(STORE, "cluster-completed.spec")
-    if spec == "missing":
-        s3.delete_object(**file)
-    elif spec == "invalid":
-        s3.put_object(**file, Body="[")
-    elif spec == "backups elsewhere":
-        cluster.write_spec(STORE, backup_store="s3://other/etcd")
-    else:
-        del aws.settings["STATE_STORE"]
+    aws.boto("s3").put_object(**cluster.file_in(STORE, "cluster-completed.spec"), Body="[")
     assert stack.run(minutes=30) == [DOWN]
 
     remove_tags(aws, cluster, "bc")

@@ -11,6 +11,7 @@ mod ledger;
 mod output;
 mod policy;
 mod records;
+mod removed_members;
 mod retention;
 mod sending;
 mod snapshot_tags;

@@ -334,10 +334,11 @@ fn a_policy_that_is_replaced_while_dlm_works_pages_nobody() {
 #[test]
 fn wrong_tags_that_hide_snapshots_stay_open_while_dlm_is_stopped() {
     let mut world = World::running(2, "a", NO_HOURLY);
-    assert_eq!(
-        world.tag("k8s", "main", "KubernetesCluster=other").until("07:15").run("45m"),
-        "CRITICAL: volume tag wrong for k8s"
-    );
-    assert_eq!(pages(&world.advance("30m").delete_policy().run("1h")), "CRITICAL: policy missing");
-    assert!(world.is_open("volume_tags", "critical"));
+    let since = world.now;
+    for hidden in world.until("07:15").snapshots.iter_mut().filter(|one| one.started > since) {
+        hidden.tags.retain(|key, _| key.starts_with("aws:"));
+    }
+    assert_eq!(pages(&world.run("45m")), "CRITICAL: snapshot tag wrong for k8s");
+    assert_eq!(pages(&world.delete_policy().advance("1d 1h").run("30m")), "CRITICAL: policy missing");
+    assert!(world.is_open("snapshot_tags", "critical"));
 }

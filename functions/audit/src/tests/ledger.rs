@@ -160,17 +160,12 @@ fn a_missed_run_is_told_once_also_after_a_long_outage() {
 }
 
 #[test]
-fn a_warning_about_a_gap_is_not_told_again_after_a_day_without_snapshots() {
-    let mut world = World::running(5, "a", PLAIN);
-    assert_eq!(world.delete_days("", 1..2).run("30m"), WARNING);
+fn a_warning_about_a_gap_stays_open_while_no_snapshots_come() {
+    let mut world = World::running(5, "a", "");
+    assert_eq!(morning(&mut world, 'm'), WARNING);
     world.dlm.misses_runs = true;
-    assert_eq!(world.until("07:15").run("45m"), "CRITICAL: snapshot missing for k8s");
-    world.advance("1d 1h").run("15m");
-    assert!(world.is_open("deletion", "warning"));
-    world.advance("1d").run("15m");
-    world.dlm.misses_runs = false;
-    world.advance("1d").run("45m");
-    assert_eq!(world.messages.iter().filter(|message| message.text.contains("has lost 2 snapshots")).count(), 1);
+    assert_eq!(world.advance("5h").run("30m"), "WARNING: snapshots have stopped for k8s");
+    assert!(world.is_open("missed_run", "warning"));
 }
 
 #[test]
