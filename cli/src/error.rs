@@ -87,7 +87,7 @@ impl From<ReadError> for Failure {
             ReadError::Unreadable(_) | ReadError::Unsupported(_) | ReadError::Protokube => ErrorKind::FileError,
             ReadError::DiskFull => ErrorKind::DiskTooSmall,
             ReadError::Damaged(_)
-            | ReadError::NoKubernetes
+            | ReadError::NoKubernetes(_)
             | ReadError::Quarantined
             | ReadError::NoFilesystem
             | ReadError::NoEtcdData => ErrorKind::BackupDamaged,

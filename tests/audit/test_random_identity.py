@@ -13,6 +13,7 @@ import re
 import shlex
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -101,11 +102,16 @@ class Scenario:
     # What happens
 
     def empty_etcd(self):
+        """Either somebody deletes all keys, or etcd-manager starts a new etcd."""
         image = self.random.choice([self.image(), replaced_image("main", "a", "a")])
-        put_on(self.aws, self.cluster, {"main/a": with_other_uid(image, self.directory, next(self.numbers))})
+        change = partial(put_on, self.aws, self.cluster) if image == self.image() else self.cluster.replace_etcd
+        change({"main/a": with_other_uid(image, self.directory, next(self.numbers))})
 
     def restore_in_place(self):
-        put_on(self.aws, self.cluster, {"main/a": self.images[self.random.choice([*self.images])]})
+        """DLM takes its snapshots while etcd-manager copies the keys."""
+        self.cluster.replace_etcd({"main/a": self.images[self.random.choice([*self.images])]}, is_quarantined=True)
+        self.cluster.back_up()
+        self.cluster.lift_quarantine()
 
     def delete(self):
         self.stack.delete(self.cluster)
@@ -298,7 +304,7 @@ class Living:
         names = "a" if len(serving) == 1 else "abc"
         for member in serving:
             image = replaced_image("main", names, member[-1]) if has_kubernetes else emptied_image(names, member[-1])
-            put_on(self.aws, self.cluster, {member: image})
+            self.cluster.replace_etcd({member: image})
         self.etcd.cut_off |= {"main/c"} - {*serving}
         self.aws.boto("s3").put_object(
             **self.cluster.file_in(STORE, "backups/etcd/main/control/etcd-cluster-created"), Body="{}"

@@ -20,7 +20,7 @@ CREATED = "backups/etcd/main/control/etcd-cluster-created"
 def empty_etcd(aws, cluster, members):
     """This is etcd-manager's part. It also writes the file that says when it has created the etcd."""
     aws.advance(minutes=1)
-    put_on(aws, cluster, {f"main/{member}": emptied_image(members, member) for member in members})
+    cluster.replace_etcd({f"main/{member}": emptied_image(members, member) for member in members})
     aws.boto("s3").put_object(**cluster.file_in(STORE, CREATED), Body="{}")
 
 

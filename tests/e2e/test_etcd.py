@@ -7,7 +7,7 @@ import json
 import socket
 import subprocess
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -16,6 +16,7 @@ from harness.fleet import FULL_SIZE
 from harness.images import attached_volume, node, put_on, read_file, volume_with
 from harness.invariants import assert_runs_on, run_commands, volumes_of
 from harness.programs import require
+from harness.trashcans import emptied_cluster
 from harness.written_volume import fields
 
 
@@ -56,6 +57,29 @@ def _copy(source: socket.socket, target: socket.socket) -> None:
             end.shutdown(socket.SHUT_RDWR)
 
 
+@contextmanager
+def started(aws, cluster, tmp_path):
+    """The three members of `main`, from their volumes."""
+    ports = {name: free_port() for name in "abc"}
+    proxy = Proxy({f"etcd-{name}.internal.{cluster.name}:2380": port + 1 for name, port in ports.items()})
+    members = []
+    try:
+        for name, port in ports.items():
+            written = aws.ec2.volumes[cluster.volumes[f"main/{name}"]].image
+            token = fields(fields(read_file(written, "/state"))[2][0])[5][0].decode()
+            subprocess.run(
+                ["debugfs", "-R", f"rdump /data/{token} {tmp_path}", written], check=True, capture_output=True
+            )
+            (tmp_path / token).rename(tmp_path / name)
+            members.append(Member(f"etcd-{name}", tmp_path / name, port, proxy.url))
+
+        yield members
+    finally:
+        for member in members:
+            member.stop()
+        proxy.close()
+
+
 @pytest.mark.parametrize("kind", ["snapshot", "file"])
 def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path, kind):
     require("etcd")
@@ -94,19 +118,7 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path, kind
         answer = aws.plan_and_restore({"cluster": cluster.name})
     assert_runs_on(aws, cluster, volumes_of(answer))
 
-    ports = {name: free_port() for name in "abc"}
-    proxy = Proxy({f"etcd-{name}.internal.{cluster.name}:2380": port + 1 for name, port in ports.items()})
-    members = []
-    try:
-        for name, port in ports.items():
-            written = aws.ec2.volumes[cluster.volumes[f"main/{name}"]].image
-            token = fields(fields(read_file(written, "/state"))[2][0])[5][0].decode()
-            subprocess.run(
-                ["debugfs", "-R", f"rdump /data/{token} {tmp_path}", written], check=True, capture_output=True
-            )
-            (tmp_path / token).rename(tmp_path / name)
-            members.append(Member(f"etcd-{name}", tmp_path / name, port, proxy.url))
-
+    with started(aws, cluster, tmp_path) as members:
         assert all(member.entries() == entries for member in members)
         assert len(members[0].call("cluster/member/list", {})["members"]) == 3
         assert members[0].call("lease/timetolive", {"ID": 4711, "keys": True})["keys"] == [encode("/registry/leased")]
@@ -119,10 +131,18 @@ def test_three_members_start_from_what_a_restore_has_written(aws, tmp_path, kind
             {member.call("maintenance/hash", {})["hash"] for member in members if member.entries()} for _ in range(3)
         )
         assert any(len(hashes) == 1 for hashes in rounds)
-    finally:
-        for member in members:
-            member.stop()
-        proxy.close()
+
+
+def test_etcd_serves_the_last_change_before_it_was_emptied(aws, tmp_path):
+    require("etcd")
+    cluster = emptied_cluster(aws, "emptied")
+    cluster.back_up()
+    assert aws.plan_and_restore({"cluster": cluster.name})["stage"] == "done"
+
+    with started(aws, cluster, tmp_path) as members:
+        # The fixture has 62 keys at revision 180. A restore leaves out the address of the old API server.
+        assert all(len(member.entries()) == 61 for member in members)
+        assert max(int(entry["mod_revision"]) for entry in members[0].entries()) == 180
 
 
 def test_nodes_and_volumes_that_have_changed_since_the_backup_are_listed(aws, tmp_path):

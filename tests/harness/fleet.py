@@ -22,7 +22,7 @@ from harness.emulated_aws.control_plane import (
 from harness.emulated_aws.ebs import renewed, with_changes
 from harness.emulated_aws.ec2 import tag_list, volume_state
 from harness.emulated_aws.living_etcd import LivingEtcd
-from harness.images import database_in, read_file, replaced_image, sound_image
+from harness.images import database_in, put_on, read_file, replaced_image, sound_image, with_trashcan
 from harness.written_volume import etcd_on
 
 # The version of kops that the tests use by default.
@@ -49,6 +49,8 @@ class Cluster:
     def __init__(self, aws: EmulatedAws, name: str, volumes: list[dict[str, Any]], options: dict[str, Any]) -> None:
         """`volumes` are the volumes in the cluster's kops configuration, and `options` those of `make_cluster`."""
         self._aws, self.name, self._wanted, self._options = aws, name, volumes, options
+        # By member, what it will have when etcd-manager lifts the quarantine.
+        self._after_quarantine: dict[str, Path] = {}
 
     @property
     def volumes(self) -> dict[str, str]:
@@ -75,6 +77,27 @@ class Cluster:
         """From now on, the data of `main` changes while most of its members run."""
         self._aws.living_etcds[self.name] = LivingEtcd(self._aws, self.name, changes_per_second)
         return self._aws.living_etcds[self.name]
+
+    def replace_etcd(self, images: dict[str, Path], is_quarantined: bool = False) -> None:
+        """etcd-manager starts a new etcd for members such as `main/a`, and moves the old data to its trashcan.
+
+        It quarantines the new etcd while it copies a backup into it, and makes no backups meanwhile.
+        """
+        aws, living, directory = self._aws, self._aws.living_etcds.get(self.name), Path(self._aws.images.name)
+        if living:
+            living.settle()
+        for member, image in images.items():
+            volume = aws.ec2.volumes[self.volumes[member]]
+            old = volume.image or str(image)
+            last = with_changes(renewed(database_in(old), aws.now), int(living.changes) if living else 0)
+            if is_quarantined:
+                self._after_quarantine[member] = with_trashcan(image, old, last, False, directory)
+            volume.image = str(with_trashcan(image, old, last, is_quarantined, directory) if volume.image else image)
+
+    def lift_quarantine(self) -> None:
+        """The copy has ended, or somebody has deleted the command."""
+        put_on(self._aws, self, {**self._after_quarantine})
+        self._after_quarantine.clear()
 
     def stop_node(self, member: str) -> None:
         """Terminates the node of a member such as `main/a`. Its group only launches another after `start_node`."""
@@ -270,6 +293,8 @@ class Cluster:
         if living := self._aws.living_etcds.get(self.name):
             for id in living.serving().values():
                 images["main"] = self._aws.ec2.volumes[id].image
+        if self._after_quarantine:
+            del images["main"]
         for etcd_cluster, image in images.items():
             self._write_backup(store, region, f"{etcd_cluster}/{name}", database_in(image), etcd)
         return name

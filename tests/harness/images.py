@@ -76,6 +76,24 @@ def _image(contents: str, etcd_cluster: str, members: Iterable[str], member: str
     return _make(f"{contents}-{prefix}-{','.join(members)}", make) / f"{member}.img"
 
 
+def with_trashcan(new: Path | str, old: str, database: bytes, is_quarantined: bool, directory: Path) -> Path:
+    """The volume `old` after etcd-manager has started the etcd of `new` on it. `database` is the last one of `old`."""
+    files = Path(tempfile.mkdtemp(dir=directory))
+    for image, path in ((str(new), "/data"), (old, "/data-trashcan")):
+        _debugfs(image, f"rdump {path} {files}")
+    trashcan = files / "data-trashcan"
+    trashcan.mkdir(exist_ok=True)
+    for token in {*files_in(old, "/data")} - {".", ".."}:
+        _debugfs(old, f"rdump /data/{token} {trashcan}")
+        (trashcan / token / "member/snap/db").write_bytes(database)
+        # The real tokens never repeat.
+        (trashcan / token).rename(trashcan / f"{token}-{len([*trashcan.iterdir()])}")
+    (files / "state").write_bytes(read_file(str(new), "/state") + message((4, int(is_quarantined))))
+    _make_filesystem(files, files.with_suffix(".img"), "256M", "-b", "4096", "-J", "size=4")
+    shutil.rmtree(files)
+    return files.with_suffix(".img")
+
+
 def _state(token: str, members: list[str]) -> bytes:
     """What etcd-manager writes to /state."""
     nodes = [(7, message((1, name.encode()))) for name in members]

@@ -15,7 +15,7 @@ import pytest
 
 from harness.copies import Backups, Data
 from harness.fleet import kops_fleets
-from harness.images import database_in, put_on, replaced_image
+from harness.images import database_in, replaced_image
 from harness.invariants import assert_runs_on, event_to_apply, run_commands, volumes_of
 from harness.lambda_runtime import FunctionError
 from harness.restore_helpers import plan
@@ -139,7 +139,7 @@ class Scenario:
         if all(len(ids) == 1 for ids in self.cluster.findable().values()):
             self.log.append("etcd is empty")
             names = [member.partition("/")[2] for member in sorted(self.members) if member.startswith("main/")]
-            put_on(self.aws, self.cluster, {f"main/{name}": replaced_image("main", names, name) for name in names})
+            self.cluster.replace_etcd({f"main/{name}": replaced_image("main", names, name) for name in names})
             self.next_day()
 
     def interfere(self):

@@ -355,7 +355,7 @@ async fn how_long_it_stays(context: Context<'_>, catalog: &Catalog<'_>, last: &B
         format!(" The snapshot {id} from {} is locked until {}.", utc(*at), utc(until))
     });
     let has_volume = |one: &Backup| catalog.volumes.iter().any(|it| one.source == BackupSource::Volume(it.id.clone()));
-    let until = match earlier.all.iter().find(|one| one.id.snapshot().is_some()) {
+    let until = match [last.listed()].into_iter().chain(&earlier.all).find(|one| one.id.snapshot().is_some()) {
         None => "only as long as kops keeps its backups".to_owned(),
         // DLM only deletes the snapshots of volumes that exist.
         Some(snapshot) if !has_volume(snapshot) => "until somebody deletes its snapshots".to_owned(),

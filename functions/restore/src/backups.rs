@@ -68,7 +68,8 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         Ok(locks) => (locks, String::new()),
         Err(error) => (Locks::new(), format!("\nThe locks of the snapshots are unknown, because {error}")),
     };
-    let backups = &catalog.backups;
+    let backups = &mut catalog.backups.clone();
+    backups.add(backups.found_in_trashcans());
     let plan = Event::new(Action::Plan, cluster);
     let set_aside = if event.all {
         SetAside::<LISTED_MAX>::find(&catalog.snapshots, None).text(&plan.request(context.shell))
@@ -104,7 +105,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
     };
     let promised = ledger.map(|ledger| ledger.promised(Timestamp::now()).map(|(id, _)| id.clone()).collect());
     let keysets = of_keysets.map(|(stored, restores)| keysets::expected(stored, &restores, &catalog));
-    let of_members = backups.good().unique_by(|(backup, _)| &backup.member);
+    let of_members = catalog.backups.good().unique_by(|(backup, _)| &backup.member);
     let records = StackRecords {
         accepted: accepted.map(StackRecord::new),
         promised: Some(StackRecord::new(promised)),
@@ -224,15 +225,21 @@ fn overview<'a>(runs: &'a [Run<'a>], backups: &Backups, locks: &Locks) -> Vec<&'
 /// Whether there is nothing to say about a backup, except what is in it.
 fn is_ordinary(backup: &Backup, backups: &Backups) -> bool {
     match backups.known.get(&backup.id) {
+        _ if is_in_trashcan(backup) => false,
         Some(Verification::Good(metadata)) => metadata.fault.is_none() && !backups.is_doubtful(backup),
         Some(_) => false,
         None => !backup.is_pending,
     }
 }
 
+fn is_in_trashcan(backup: &Backup) -> bool {
+    matches!(backup.source, BackupSource::Trashcan(_))
+}
+
 /// What is known about a backup, in short lines.
 fn notes(backup: &Backup, backups: &Backups, locks: &Locks) -> Vec<String> {
     let mut notes = Vec::from_iter(locked_until(backup, locks).map(|end| end.strftime("locked until %F").to_string()));
+    notes.extend(is_in_trashcan(backup).then(|| "from the trashcan".to_owned()));
     match backups.known.get(&backup.id) {
         _ if backup.is_pending => notes.push("EC2 is still writing it".to_owned()),
         _ if backups.is_doubtful(backup) => notes.push("doubtful: another cluster".to_owned()),

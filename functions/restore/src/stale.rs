@@ -35,6 +35,7 @@ pub fn is_stale(check: &Check, sign: Sign, now: Timestamp) -> bool {
     match sign {
         Sign::Read { backups, newest, first_snapshot } => {
             may_be_solved(check, backups, now)
+                || has_got_snapshot(check, backups)
                 || first_snapshot.is_some() && backups.disagreeing_sources() != Ok(None)
                 || first_snapshot.into_iter().chain(newest).any(|backup| is_surprise(check, backups, backup))
         }
@@ -48,13 +49,20 @@ pub fn is_stale(check: &Check, sign: Sign, now: Timestamp) -> bool {
     }
 }
 
+/// Whether the alert has asked for a snapshot that exists now. It must offer the database in its trashcan instead.
+fn has_got_snapshot(check: &Check, backups: &Backups) -> bool {
+    matches!(&check.outcome, Err(Problem::Backup(BackupError::Doubtful(loss))) if loss.lacks_snapshot)
+        && backups.all.iter().any(|one| one.id.snapshot().is_some() && one.at > check.began_at)
+}
+
 /// Whether a refusal for the backups may have ended, although the newest backup doesn't show that.
 fn may_be_solved(check: &Check, backups: &Backups, now: Timestamp) -> bool {
     now >= check.began_at + REPEATED_AFTER
         && match &check.outcome {
             // The alert must not offer a backup that has expired.
             Err(Problem::Backup(BackupError::Doubtful(loss))) => {
-                backups.all.is_empty() || loss.earlier.as_ref().is_some_and(|earlier| !backups.all.contains(earlier))
+                backups.all.is_empty()
+                    || loss.earlier.as_ref().is_some_and(|earlier| !backups.all.contains(earlier.listed()))
             }
             Err(Problem::Backup(_)) => true,
             Ok(plan) => backups.good().next().is_none() || !plan.bad_backups.is_empty() && backups.has_unreadable(),

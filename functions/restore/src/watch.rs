@@ -85,6 +85,9 @@ async fn attempt(
     let unseen = newest.as_ref().filter(|newest| was_unread || check.is_some_and(|check| newest.at > check.began_at));
     let sign = Sign::Read { backups: &backups, newest: unseen, first_snapshot: first.as_ref() };
     let needs_check = has_failed || check.is_none_or(|check| is_stale(check, sign, now));
+    if let Some(accepted) = newest.as_ref().and_then(|newest| backups.accepted_after_read(newest)) {
+        context.records.set_accepted(cluster, &accepted).await?;
+    }
     let data = newest.as_ref().and_then(|newest| backups.metadata(newest));
     let members = data.map(|data| data.listed_members(catalog.volumes.iter()));
     let again_at = newest.map(|newest| {

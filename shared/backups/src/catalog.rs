@@ -106,6 +106,7 @@ impl<'a> Catalog<'a> {
         restores.extend(recorded.done().map(|restore| restore.started_at));
         let mut backups = Backups { known, restores, accepted, ..Backups::of_volumes(&etcd) };
         backups.add(Backup::of_cluster(&etcd, &state_store.backup_stores));
+        backups.note_emptied_etcds();
         if snapshots.is_empty() && backups.all.is_empty() {
             snapshots = ec2::search_snapshots(aws, cluster).await?;
         }
@@ -223,7 +224,7 @@ impl<'a> Catalog<'a> {
         let own = path.to_owned();
         run_blocking(move || open::local_file(&own)).await.map_err(|error| match error {
             ReadError::DiskFull => self.too_small(None),
-            error @ (ReadError::Damaged(_) | ReadError::NoKubernetes) => {
+            error @ (ReadError::Damaged(_) | ReadError::NoKubernetes(_)) => {
                 BackupError::FileDamaged { path: path.into(), reason: error.to_string() }
             }
             error => BackupError::FileUnreadable { path: path.into(), reason: error.to_string() },
@@ -293,6 +294,10 @@ impl<'a> Catalog<'a> {
     /// backup counts as unreadable. So does one that doesn't fit on the disk, for a caller that goes on without it.
     async fn read(&mut self, backup: &Backup) -> Result<(), BackupError> {
         self.read_only(backup).await?;
+        // Its time is that of its Leases, so they show nothing.
+        if matches!(backup.source, BackupSource::Trashcan(_)) {
+            return Ok(());
+        }
         let was_at_hand = self.has_at_hand(backup);
         let mut marked = loop {
             match self.backups.mark_dead_leases(backup) {
@@ -329,7 +334,11 @@ impl<'a> Catalog<'a> {
     }
 
     /// Remembers what a read has shown, and keeps the backup if it has the newest data. It fails like [`Self::read`].
-    async fn note(&mut self, backup: &Backup, fetched: Result<OpenBackup, OpenError>) -> Result<(), BackupError> {
+    pub(crate) async fn note(
+        &mut self,
+        backup: &Backup,
+        fetched: Result<OpenBackup, OpenError>,
+    ) -> Result<(), BackupError> {
         let verification = match fetched {
             Ok(opened) => {
                 let metadata = opened.metadata.clone();
@@ -342,7 +351,7 @@ impl<'a> Catalog<'a> {
             Err(OpenError::Data(ReadError::Damaged(reason))) => Verification::Damaged(Reason::Other(sanitize(&reason))),
             Err(OpenError::Data(ReadError::NoFilesystem)) => Verification::Damaged(Reason::NoFilesystem),
             Err(OpenError::Data(ReadError::NoEtcdData)) => Verification::Damaged(Reason::NoEtcdData),
-            Err(OpenError::Data(ReadError::NoKubernetes)) => Verification::Damaged(Reason::NoKubernetes),
+            Err(OpenError::Data(ReadError::NoKubernetes(ids))) => Verification::Damaged(Reason::NoKubernetes(ids)),
             Err(OpenError::Data(ReadError::Quarantined)) => Verification::Damaged(Reason::Quarantined),
             Err(OpenError::Data(ReadError::Unsupported(reason))) => {
                 Verification::Unreadable(Reason::Other(sanitize(&reason)))
@@ -366,13 +375,14 @@ impl<'a> Catalog<'a> {
         let is_good = matches!(verification, Verification::Good(_));
         tracing::info!(cluster = %self.cluster, backup = %backup.id, is_good, "backup read");
         self.backups.known.insert(backup.id.clone(), verification);
+        self.backups.note_emptied_etcds();
         self.remember(&backup.id).await;
         Ok(())
     }
 
     async fn fetch(&mut self, backup: &Backup) -> Result<OpenBackup, OpenError> {
         match (&backup.id, self.state_store.backup_store(&MAIN.into())) {
-            (BackupId::Snapshot(id), _) => self.fetch_snapshot(id, backup).await,
+            (BackupId::Snapshot(id) | BackupId::Trashcan(id, _), _) => self.fetch_snapshot(id, backup).await,
             (BackupId::Kops(_), Some(store)) => open::kops_backup(self.aws, store, backup.clone()).await,
             _ => {
                 let unknown = AwsError::permanent("s3:GetObject", "the state store is unknown");
@@ -401,8 +411,9 @@ impl<'a> Catalog<'a> {
         let is_unlisted = self.state_store.failure.is_some() || self.state_store.backups_elsewhere().is_some();
         let maybe_unlisted = self.remembered.iter().filter(|_| is_unlisted);
         let others = Vec::from_iter(self.snapshots.iter().map(|snapshot| BackupId::Snapshot(snapshot.id.clone())));
+        let in_trashcans = Vec::from_iter(self.backups.found_in_trashcans().into_iter().map(|backup| backup.id));
         let needed = worth_remembering(&self.backups, Timestamp::now());
-        let ids = iter::once(read).chain(needed).chain(&others).chain(maybe_unlisted).unique();
+        let ids = iter::once(read).chain(&in_trashcans).chain(needed).chain(&others).chain(maybe_unlisted).unique();
         let mut kept = BTreeMap::new();
         let mut bytes = 0;
         for (id, verification) in ids.filter_map(|id| known.get_key_value(id)) {

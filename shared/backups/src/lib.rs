@@ -14,6 +14,7 @@ mod replay;
 pub mod select;
 pub mod state_store;
 pub mod timeline;
+mod trashcan;
 
 pub use self::catalog::{Catalog, eligible, is_from_before};
 pub use self::ebs_reader::{BlocksChecksum, EbsReader};

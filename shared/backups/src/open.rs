@@ -11,9 +11,9 @@ use etcd_backup_core::ids::{BackupId, SnapshotId, is_valid_name};
 use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, BackupStore, minor_version, version};
 use etcd_backup_kubernetes::contents::Contents;
 use etcd_backup_kubernetes::object::{Unreadable, check};
-use etcd_data::ReadError;
 use etcd_data::database::{Database, Summary};
 use etcd_data::volume::{VolumeInfo, copy_database};
+use etcd_data::{ReadError, trashcan};
 use jiff::Timestamp;
 
 use crate::ebs_reader::EbsReader;
@@ -53,13 +53,22 @@ impl SnapshotCopy {
     }
 }
 
+/// Opens the current database of a snapshot, or the one in its trashcan that the backup's id names.
 pub(crate) async fn snapshot(aws: &Aws, id: &SnapshotId, backup: Backup) -> Result<OpenBackup, OpenError> {
     EbsReader::read(aws, id, move |volume| {
         let file = tempfile::tempfile()?;
         let mut hasher = Hasher::new(&file);
-        let info = copy_database(volume, &mut hasher)?;
+        let BackupId::Trashcan(_, token) = &backup.id else {
+            let info = copy_database(volume, &mut hasher)?;
+            let sha256 = hasher.finish();
+            return examine(backup, file, sha256, info);
+        };
+        let info = trashcan::copy_database(volume, token, &mut hasher)?;
         let sha256 = hasher.finish();
-        examine(backup, file, sha256, info)
+        let mut opened = examine(Backup { at: backup.listed().at, ..backup }, file, sha256, info)?;
+        opened.metadata.etcd_version = opened.database.summary()?.etcd_version;
+        opened.backup.at = opened.metadata.data_at;
+        Ok(opened)
     })
     .await
 }
@@ -110,7 +119,7 @@ pub(crate) fn examine(backup: Backup, file: File, sha256: String, info: VolumeIn
         broken += usize::from(check(stored) == Err(Unreadable::Broken));
     })?;
     if !contents.has_kubernetes {
-        return Err(ReadError::NoKubernetes);
+        return Err(ReadError::NoKubernetes(summary.member_ids));
     }
     let short_name = |name: &String| name.strip_prefix("etcd-").unwrap_or(name).to_owned();
     let members = summary.members.iter().map(short_name);

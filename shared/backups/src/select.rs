@@ -4,11 +4,11 @@
 
 use etcd_backup_aws::ec2;
 use etcd_backup_core::backup::{
-    Backup, BackupError, BackupMetadata, BackupWarning, Backups, Doubt, Doubtful, Next, NoBackup, NoReplay, Reason,
-    Selector, SetAside, Verification,
+    Backup, BackupError, BackupMetadata, BackupSource, BackupWarning, Backups, Doubt, Doubtful, Next, NoBackup,
+    NoReplay, Reason, Replaced, Selector, SetAside, Verification,
 };
 use etcd_backup_core::cluster::tags::{CLUSTER, DLM_POLICY, RESTORE, WRITTEN_FOR, cluster_of};
-use etcd_backup_core::cluster::{Snapshot, SnapshotState, has_etcd_tag};
+use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{BackupId, RestoreId};
 use etcd_backup_core::state_store::{BackupStore, StateStore};
@@ -19,6 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{Catalog, eligible, is_from_before};
 use crate::open::OpenBackup;
+use crate::trashcan;
 
 /// Without stamps in Leases, a replay lacks the last 35 seconds. If it lacks more than this, that is a warning.
 const LACKING_MAX: SignedDuration = SignedDuration::from_mins(1);
@@ -43,7 +44,7 @@ pub struct Choice {
 /// If there is no good backup, or if it is doubtful and the selector doesn't ask for it.
 pub async fn choose(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, BackupError> {
     loop {
-        let mut choice = stored(catalog, selector).await?;
+        let mut choice = best(catalog, selector).await?;
         // Other backups may be read now, and the disk may only have room for one.
         let backup = choice.opened.backup.clone();
         let metadata = choice.opened.metadata.clone();
@@ -71,7 +72,7 @@ pub async fn pick(catalog: &mut Catalog<'_>) -> Result<(Backup, BackupMetadata, 
 ///
 /// A replayed state may lack the objects that aren't in `part`.
 pub async fn newest(catalog: &mut Catalog<'_>, selector: &Selector, part: Selection) -> Result<Choice, BackupError> {
-    let base = stored(catalog, selector).await?;
+    let base = best(catalog, selector).await?;
     replayed(catalog, base, selector.at(), part).await
 }
 
@@ -115,7 +116,9 @@ async fn replayed(
     part: Selection,
 ) -> Result<Choice, BackupError> {
     let base_at = base.opened.backup.at;
-    let Some(at) = at.filter(|at| *at > base.opened.metadata.state_at(base_at)) else {
+    // No log goes on from a database in the trashcan.
+    let is_last = matches!(base.opened.backup.source, BackupSource::Trashcan(_));
+    let Some(at) = at.filter(|at| *at > base.opened.metadata.state_at(base_at) && !is_last) else {
         return Ok(base);
     };
     let logs = catalog.logs_after(at);
@@ -142,9 +145,69 @@ async fn replayed(
     Ok(base)
 }
 
-/// Like [`newest`], but never replays the WAL.
+/// Like [`stored`], unless etcd-manager has replaced that etcd since, and its trashcan has later changes.
+async fn best(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, BackupError> {
+    if let Some(id @ BackupId::Trashcan(snapshot, token)) = selector.id() {
+        let snapshot = BackupId::Snapshot(snapshot.clone());
+        named(catalog, Some(&snapshot)).await?;
+        let found =
+            catalog.backups.all.iter().find(|one| one.id == snapshot).and_then(|it| it.in_trashcan(token, it.at));
+        let backup = found.ok_or_else(|| BackupError::UnknownBackup(id.clone(), None))?;
+        let opened = catalog.open(&backup).await?;
+        let only = Backups { all: vec![backup], ..catalog.backups.clone() };
+        let opened = opened.ok_or_else(|| why_none(&only, catalog, selector))?;
+        return Ok(Choice { warnings: Vec::from_iter(opened.metadata.fault.map(BackupWarning::Faulty)), opened });
+    }
+    let mut choice = stored(catalog, selector).await;
+    let (replaced, snapshots) = match (&choice, selector.id()) {
+        (Ok(Choice { opened, .. }), None) if !catalog.backups.is_doubtful(&opened.backup) => {
+            (Some(Replaced::of_backup(&opened.backup, &opened.metadata)), eligible(&catalog.backups, None))
+        }
+        (Err(BackupError::NoBackup(_)), None) => {
+            (catalog.backups.replaced_without_backup(), eligible(&catalog.backups, None))
+        }
+        // The snapshots for a rollback also have the trashcans.
+        (Err(BackupError::NoBackup(_)), Some(id @ BackupId::Restore(_))) => {
+            let ids = named(catalog, Some(id)).await?;
+            let snapshots = catalog.backups.filter(|one| ids.contains(&one.id));
+            let at = snapshots.all.last().map(|first| first.at);
+            let before = catalog.read_newest(|all| eligible(all, at)).await?;
+            let replaced = match before.newest() {
+                Next::Take(backup, data) => Some(Replaced::of_backup(backup, data)),
+                _ => catalog.backups.replaced_without_backup(),
+            };
+            (replaced, snapshots)
+        }
+        _ => return choice,
+    };
+    let Some(replaced) = replaced else { return choice };
+    let snapshots = snapshots.with_trashcan(&replaced, Timestamp::now());
+    if !snapshots.is_empty() {
+        // The disk may only have room for one.
+        catalog.kept = choice.ok().map(|choice| choice.opened);
+        let found = trashcan::find(catalog, snapshots, &replaced, selector.at()).await?;
+        if let Some(found) = found
+            && let Some(opened) = catalog.open(&found).await?
+        {
+            return Ok(Choice { opened, warnings: Vec::new() });
+        }
+        // A snapshot may have turned out to be unreadable.
+        choice = stored(catalog, selector).await;
+    }
+    let mut choice = choice?;
+    let lacks_snapshot = *selector == Selector::Latest && lacks_snapshot_of_loss(catalog, &choice.opened.backup);
+    choice.warnings.extend(lacks_snapshot.then_some(BackupWarning::TrashcanNotTaken));
+    Ok(choice)
+}
+
+fn lacks_snapshot_of_loss(catalog: &Catalog, last_good: &Backup) -> bool {
+    let etcd = Cluster::find(&catalog.cluster, &catalog.volumes, []);
+    eligible(&catalog.backups, None).lacks_snapshot_of_loss(last_good, etcd.volumes_of_main())
+}
+
+/// Like [`newest`], but never replays the WAL, and doesn't look into trashcans.
 pub(crate) async fn stored(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, BackupError> {
-    let named = named(catalog, selector).await?;
+    let named = named(catalog, selector.id()).await?;
     // A named backup that was bad is read again, because somebody may have repaired it.
     catalog.backups.known.retain(|id, found| matches!(found, Verification::Good(_)) || !named.contains(id));
     let allow = |all: &Backups| match selector.id() {
@@ -244,7 +307,8 @@ async fn doubts(
 ) -> Result<Vec<BackupWarning>, BackupError> {
     // The history isn't doubtful, but it may be an emptied etcd.
     let of_history = catalog.backups.is_foreign(backup).then_some(BackupWarning::OtherCluster { is_certain: true });
-    if selector.id().is_some() {
+    // A database in the trashcan is from before the loss that the later backups show.
+    if selector.id().is_some() || matches!(backup.source, BackupSource::Trashcan(_)) {
         let warning = catalog.backups.is_doubtful(backup).then(|| BackupWarning::Doubtful(Doubtful::new(backup)));
         return Ok(Vec::from_iter(warning.or(of_history)));
     }
@@ -307,7 +371,17 @@ async fn find_loss(
         None => None,
     };
     let is_restored = is_from_unknown_restore(&catalog.backups, backup, earlier.as_ref());
-    Ok(Some(Doubtful { earlier, is_restored, ..Doubtful::new(backup) }))
+    let lacks_snapshot = earlier.as_ref().is_some_and(|earlier| lacks_snapshot_of_loss(catalog, earlier));
+    let replaced = match &earlier {
+        Some(earlier) => catalog.backups.metadata(earlier).map(|data| Replaced::of_backup(earlier, data)),
+        None => catalog.backups.replaced_without_backup(),
+    };
+    let mut in_trashcan = None;
+    if let Some(replaced) = replaced {
+        let snapshots = eligible(&catalog.backups, None).with_trashcan(&replaced, Timestamp::now());
+        in_trashcan = trashcan::find(catalog, snapshots, &replaced, at).await?;
+    }
+    Ok(Some(Doubtful { earlier: in_trashcan.or(earlier), is_restored, lacks_snapshot, ..Doubtful::new(backup) }))
 }
 
 /// Whether a doubtful backup's cluster came with restored volumes, after the accepted cluster was last seen.
@@ -345,9 +419,9 @@ async fn newest_of_same_cluster(
     }
 }
 
-/// The backups that the id in a selector stands for. Adds them to the catalog if it lacks them.
-async fn named(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Vec<BackupId>, BackupError> {
-    let Some(id) = selector.id() else {
+/// The backups that an id stands for. Adds them to the catalog if it lacks them.
+async fn named(catalog: &mut Catalog<'_>, id: Option<&BackupId>) -> Result<Vec<BackupId>, BackupError> {
+    let Some(id) = id else {
         return Ok(Vec::new());
     };
     if catalog.backups.all.iter().any(|backup| backup.id == *id) {
@@ -356,7 +430,7 @@ async fn named(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Vec<Bac
     let found = match id {
         BackupId::Restore(restore) => rollback(catalog, restore).await?,
         BackupId::Snapshot(snapshot) => ec2::snapshots_by_id(catalog.aws, std::slice::from_ref(snapshot)).await?,
-        BackupId::Kops(_) | BackupId::File(_) => Vec::new(),
+        BackupId::Kops(_) | BackupId::File(_) | BackupId::Trashcan(..) => Vec::new(),
     };
     if found.is_empty() {
         let failure = catalog.state_store.failure.clone().map(Box::new);
@@ -367,7 +441,8 @@ async fn named(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Vec<Bac
     }
     let backups: Vec<Backup> = found.iter().map(Backup::of_snapshot).collect();
     let ids = backups.iter().map(|backup| backup.id.clone()).collect();
-    catalog.backups.add(backups);
+    let unlisted = backups.into_iter().filter(|backup| !catalog.backups.all.contains(backup)).collect();
+    catalog.backups.add(unlisted);
     catalog.snapshots.extend(found);
     Ok(ids)
 }

@@ -13,6 +13,7 @@ mod selection;
 mod selector;
 #[cfg(test)]
 mod tests;
+mod trashcan;
 mod warning;
 
 use std::fmt;
@@ -29,7 +30,8 @@ pub use self::loss::Loss;
 pub use self::reason::Reason;
 pub use self::selection::{Backups, Next, TAKEN_TOGETHER};
 pub use self::selector::{Request, Selector, check_not_future};
-pub use self::warning::{BackupWarning, Doubtful, NoReplay};
+pub use self::trashcan::Replaced;
+pub use self::warning::{BackupWarning, Doubtful, NoReplay, back_up_first};
 use crate::cluster::{CLOCK_SKEW_MAX, Cluster, Snapshot, SnapshotState, Volume};
 use crate::format::{Truncated, count, list};
 use crate::ids::{BackupId, VolumeId};
@@ -138,6 +140,8 @@ pub enum BackupSource {
         /// The revision at which the replay stops.
         revision: u64,
     },
+    /// etcd-manager has moved it to the trashcan of the volume that this snapshot is of.
+    Trashcan(Box<Backup>),
 }
 
 impl BackupSource {
@@ -148,6 +152,7 @@ impl BackupSource {
             Self::StateStore => "kops",
             Self::File => "file",
             Self::Replay { .. } => "replay",
+            Self::Trashcan(_) => "trashcan",
         }
     }
 }

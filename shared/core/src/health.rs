@@ -56,6 +56,8 @@ pub struct Health {
     /// The members of each etcd cluster. There are none if nothing is left that names them.
     etcd_clusters: BTreeMap<EtcdClusterName, Vec<Member>>,
     is_between_volumes: bool,
+    /// Whether most nodes of `main` are gone or stopped.
+    lacks_nodes: bool,
     state: ClusterState,
     bad_backups: Vec<(Backup, Verification)>,
     listed_members: Vec<String>,
@@ -131,7 +133,9 @@ impl Health {
             .filter_map(|member| observed.bad_snapshot(member))
             .chain(observed.unreadable_kops_backup())
             .collect();
-        Self { etcd_clusters, is_between_volumes, state, bad_backups, listed_members }
+        let lacks_nodes = matches!(state, ClusterState::InUse { .. } | ClusterState::NoQuorum(_))
+            && !are_quorum(main, |member| member.fault.is_none() && !observed.is_on_stopped_node(member));
+        Self { etcd_clusters, is_between_volumes, lacks_nodes, state, bad_backups, listed_members }
     }
 
     /// The members of `main` by etcd's own list. If there are none, only the volumes show who counts for the quorum.
@@ -139,10 +143,10 @@ impl Health {
         &self.listed_members
     }
 
-    /// The volumes with data that are left of `main`, if they are too few for a quorum.
+    /// The volumes of `main` that have data, if too few of them run for a quorum.
     pub fn survivors(&self) -> impl Iterator<Item = &VolumeId> {
-        let (main, is_lost) = (self.members(&MAIN.into()), self.needs_restore(&MAIN.into()));
-        main.iter().filter(move |one| is_lost && one.has_data() && !one.is_outside).flat_map(|one| &one.volume)
+        let (main, has_stopped) = (self.members(&MAIN.into()), self.needs_restore(&MAIN.into()) || self.lacks_nodes);
+        main.iter().filter(move |one| has_stopped && one.has_data() && !one.is_outside).flat_map(|one| &one.volume)
     }
 
     /// The state of the etcd cluster `main`.
@@ -560,6 +564,13 @@ impl<'a> Observation<'a> {
         let has_other_use = attachment.delete_on_termination || is_of_pod(tags);
         let is_of_member = owner(tags).is_some_and(|(cluster, _)| cluster == *self.name);
         !is_of_member && !tags.contains_key(REPLACED_BY) && (was_of_etcd || !has_other_use)
+    }
+
+    fn is_on_stopped_node(&self, member: &Member) -> bool {
+        let volume = self.volumes.iter().find(|volume| Some(&volume.id) == member.volume.as_ref());
+        volume
+            .and_then(|volume| self.nodes.get(&volume.attachment.as_ref()?.instance))
+            .is_some_and(|node| node.is_stopped)
     }
 
     fn snapshots_of(&self, volume: &Volume) -> impl Iterator<Item = &'a Backup> {

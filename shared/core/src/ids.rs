@@ -128,6 +128,8 @@ pub enum BackupId {
     Snapshot(SnapshotId),
     /// A backup of kops, by the name of its folder: `2026-11-22T06:15:02Z-000042`.
     Kops(SmolStr),
+    /// The database with this token in the trashcan of a snapshot: `snap-0123456789abcdef0/Hq3pV0dLr8e5mYkT2uWx_A`.
+    Trashcan(SnapshotId, SmolStr),
     /// The snapshots that this restore has taken of the volumes that it replaced.
     Restore(RestoreId),
     /// A file on the person's computer, by its absolute path. Only `--file` names one, so `from_str` refuses it.
@@ -135,6 +137,20 @@ pub enum BackupId {
 }
 
 impl BackupId {
+    /// `None` unless the token could be etcd-manager's, which is random bytes in Base64 for URLs.
+    pub fn in_trashcan(snapshot: &SnapshotId, token: &str) -> Option<Self> {
+        let is_token = token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        (is_token && (1..=64).contains(&token.len())).then(|| Self::Trashcan(snapshot.clone(), token.into()))
+    }
+
+    /// The snapshot that has it.
+    pub fn stored_in(&self) -> Option<&SnapshotId> {
+        match self {
+            Self::Snapshot(id) | Self::Trashcan(id, _) => Some(id),
+            _ => None,
+        }
+    }
+
     /// Its id in EC2, if it is a snapshot.
     pub fn snapshot(&self) -> Option<&SnapshotId> {
         match self {
@@ -157,6 +173,10 @@ impl FromStr for BackupId {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if is_id("snap-", text) {
             Ok(Self::Snapshot(text.into()))
+        } else if let Some((snapshot, token)) = text.split_once('/').filter(|(snapshot, _)| is_id("snap-", snapshot))
+            && let Some(id) = Self::in_trashcan(&snapshot.into(), token)
+        {
+            Ok(id)
         } else if is_id("r-", text) {
             Ok(Self::Restore(text.into()))
         } else if time_of_kops_backup(text).is_some() {
@@ -189,6 +209,7 @@ impl fmt::Display for BackupId {
         match self {
             Self::Snapshot(id) => id.fmt(f),
             Self::Kops(name) | Self::File(name) => f.pad(name),
+            Self::Trashcan(snapshot, token) => f.pad(&format!("{snapshot}/{token}")),
             Self::Restore(id) => id.fmt(f),
         }
     }

@@ -13,9 +13,9 @@ pub enum ReadError {
     /// The volume is from kops before 1.12.
     #[error("The volume was set up by protokube, which kops used before etcd-manager.")]
     Protokube,
-    /// The database is intact, but lacks what every Kubernetes cluster has.
+    /// The database is intact, but lacks what every Kubernetes cluster has. These are the ids of its members.
     #[error("Kubernetes isn't in the database: it has no namespace kube-system.")]
-    NoKubernetes,
+    NoKubernetes(Vec<u64>),
     #[error("The volume is blank: it has no filesystem.")]
     NoFilesystem,
     #[error("The volume is blank: its file system has no etcd data.")]

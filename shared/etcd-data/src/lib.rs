@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | [`volume`] | copies the database out of a member's volume or its snapshot |
+//! | [`trashcan`] | does the same for the databases that etcd-manager has replaced |
 //! | [`database`] | reads a database, and writes a new one with the same keys |
 //! | [`history`] | replays the write-ahead log (WAL) onto a database, and gives the state at each revision |
 //! | [`member`] | writes the volume of a new member |
@@ -36,6 +37,7 @@ pub mod database;
 pub mod history;
 pub mod member;
 pub mod protobuf;
+pub mod trashcan;
 pub mod volume;
 
 mod bbolt;

@@ -18,7 +18,7 @@ use crate::messages::EtcdState;
 /// A state file has about 200 bytes for each member.
 const STATE_BYTES_MAX: u64 = 16 * 1024;
 /// Each restore by etcd-manager leaves one more data directory.
-const DIRECTORIES_MAX: usize = 1000;
+pub(crate) const DIRECTORIES_MAX: usize = 1000;
 
 /// What a volume shows of the running etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,10 +68,8 @@ pub(crate) fn data_directory(ext4: &Ext4) -> Result<String, ReadError> {
 
 /// Returns the path of the current data directory, and its database.
 fn find_database(ext4: &Ext4, state: Option<&EtcdState>) -> Result<(String, Inode), ReadError> {
-    let database_in = |directory: &str| -> Result<Option<(String, Inode)>, ReadError> {
-        let file = ext4.find(&format!("{directory}/member/snap/db"))?.filter(|found| found.kind == Kind::File);
-        Ok(file.map(|file| (directory.to_owned(), file)))
-    };
+    let database_in =
+        |directory: &str| Ok::<_, ReadError>(database_in(ext4, directory)?.map(|file| (directory.to_owned(), file)));
     if let Some(state) = state {
         let directory = format!("/data/{}", state.cluster.cluster_token);
         return database_in(&directory)?.ok_or_else(|| {
@@ -90,6 +88,10 @@ fn find_database(ext4: &Ext4, state: Option<&EtcdState>) -> Result<(String, Inod
         0 => Err(ReadError::NoEtcdData),
         _ => Err(ReadError::unsupported("/state is missing or incomplete, and there are several databases.")),
     }
+}
+
+pub(crate) fn database_in(ext4: &Ext4, directory: &str) -> Result<Option<Inode>, ReadError> {
+    Ok(ext4.find(&format!("{directory}/member/snap/db"))?.filter(|found| found.kind == Kind::File))
 }
 
 /// Returns `None` if `/state` is missing, or incomplete after a crash.

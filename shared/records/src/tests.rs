@@ -127,7 +127,7 @@ fn the_reasons_of_stored_verifications_keep_their_meaning() {
     for stored in [include_str!("../tests/fixtures/backups.json"), include_str!("../tests/fixtures/backups-2.json")] {
         let found = Vec::from_iter(verifications(&serde_json::from_str(stored).unwrap()).into_values());
         let other = Reason::Other("The volume is blank.".to_owned());
-        let expected = [Verification::Damaged(Reason::NoKubernetes), Verification::Damaged(other)];
+        let expected = [Verification::Damaged(Reason::NoKubernetes(Vec::new())), Verification::Damaged(other)];
         assert_eq!(found, [&expected[..], &[Verification::Unreadable(Reason::Protokube)]].concat());
     }
     for stored in
@@ -138,5 +138,10 @@ fn the_reasons_of_stored_verifications_keep_their_meaning() {
             reason.is_blank() && reason.to_string() == stored && Reason::from(String::from(reason.clone())) == reason
         );
     }
-    assert_eq!(json!(Verification::Damaged(Reason::NoKubernetes)), json!({"damaged": "no_kubernetes"}));
+    assert_eq!(json!(Verification::Damaged(Reason::NoKubernetes(Vec::new()))), json!({"damaged": "no_kubernetes"}));
+    for (reason, stored) in
+        [(Reason::NoKubernetes(vec![1, 23]), "no_kubernetes 1 23"), (Reason::Quarantined, "quarantined")]
+    {
+        assert_eq!((json!(reason), Reason::from(stored.to_owned())), (json!(stored), reason));
+    }
 }

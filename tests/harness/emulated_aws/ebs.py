@@ -5,7 +5,7 @@ that have only zeros don't exist, unless they were written with these APIs.
 
 Kubernetes renews its Leases as long as etcd runs. So `live_until` says how new the data in an image is: in the Leases
 that the emulated AWS returns, this is the API server's stamp of the last renewal. The revision stays as it is,
-unless the snapshot has `changes`: see living_etcd.py.
+unless the snapshot has `changes`: see living_etcd.py. The databases in etcd-manager's trashcan never change.
 
 Names of JSON files are those of recordings of the real AWS, in github.com/radkawar/stackd, `testdata/aws/ebs/`.
 """
@@ -16,6 +16,7 @@ import json
 import os
 import random
 import re
+import subprocess
 import tempfile
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -72,7 +73,12 @@ def get_block(aws: "EmulatedAws", call: Call) -> Answer:
         raise AwsError("ValidationException", "The block token is invalid.")
     data, checksum, is_living = _block(snapshot.image, index, os.stat(snapshot.image).st_mtime_ns)
     if is_living:
-        data = with_changes(renewed(data, getattr(snapshot, "live_until", None)), getattr(snapshot, "changes", 0))
+        at, changes = getattr(snapshot, "live_until", None), getattr(snapshot, "changes", 0)
+        living = bytearray(with_changes(renewed(data, at), changes))
+        for offset in _in_trashcan(snapshot.image, os.stat(snapshot.image).st_mtime_ns):
+            if 0 <= (start := offset - index * BLOCK_BYTES) < BLOCK_BYTES:
+                living[start : start + 4096] = data[start : start + 4096]
+        data = bytes(living)
         checksum = _checksum(data)
     headers = {
         "Content-Type": "application/octet-stream",
@@ -91,6 +97,17 @@ def _block(path: str, index: int, _changed_ns: int) -> tuple[bytes, str, bool]:
     with open(path, "rb") as image:
         data = os.pread(image.fileno(), BLOCK_BYTES, index * BLOCK_BYTES).ljust(BLOCK_BYTES, b"\0")
     return data, _checksum(data), bool(_RENEWED.search(data)) or _LAST_KEY in data
+
+
+@lru_cache(maxsize=128)
+def _in_trashcan(path: str, _changed_ns: int) -> list[int]:
+    """The offsets of the pages of the databases in the trashcan. Such a file system has blocks of 4 KiB."""
+
+    def debugfs(command: str) -> str:
+        return subprocess.run(["debugfs", "-R", command, path], capture_output=True, text=True).stdout
+
+    tokens = re.findall(r"/([\w-]+)//$", debugfs("ls -p /data-trashcan"), re.MULTILINE)
+    return [4096 * int(n) for token in tokens for n in debugfs(f"blocks /data-trashcan/{token}/member/snap/db").split()]
 
 
 @lru_cache(maxsize=32)

@@ -77,6 +77,8 @@ pub struct AuditedCluster<'a> {
     pub data: Data,
     /// See [`Backups::loss`]. Lost volumes make no new backups, and have a finding of their own.
     pub loss: Option<Loss>,
+    /// See [`Backups::lacks_snapshot_of_loss`].
+    pub lacks_snapshot_of_loss: bool,
     /// See [`Backups::has_new_cluster`].
     has_new_cluster: bool,
     /// Whether all evidence shows that kops has created it in the last day, and that its etcd has never started.
@@ -140,8 +142,12 @@ impl<'a> AuditedCluster<'a> {
         let is_all_read = [Records, Snapshots, Volumes].into_iter().all(|source| account.has(source));
         let has_never_run = is_all_read && has_never_run(&listed.etcd, &state_store, &backups, &health, now);
         let (etcd, locks) = (listed.etcd, &account.locks);
+        let loss = backups.loss(now).filter(|_| !health.needs_restore(&MAIN.into()));
+        let last_good = loss.as_ref().and_then(|_| backups.newest_accepted(now));
         let mut cluster = Self {
-            loss: backups.loss(now).filter(|_| !health.needs_restore(&MAIN.into())),
+            lacks_snapshot_of_loss: last_good
+                .is_some_and(|(it, _)| backups.lacks_snapshot_of_loss(it, etcd.volumes_of_main())),
+            loss,
             has_new_cluster: backups.has_new_cluster(now),
             has_never_run,
             data,
@@ -260,7 +266,7 @@ impl<'a> AuditedCluster<'a> {
             match self.verification(&backup.id) {
                 Some(Verification::Good(_)) => return None,
                 // etcd-manager backs up each new etcd before the API server has used it.
-                Some(Verification::Damaged(Reason::NoKubernetes)) if is_of_new_etcd(&backup) => {}
+                Some(Verification::Damaged(Reason::NoKubernetes(_))) if is_of_new_etcd(&backup) => {}
                 Some(Verification::Damaged(reason)) => newest = Some((backup, reason)),
                 _ => {}
             }

@@ -4,6 +4,7 @@
 //! check. What the audit sees now can turn a yes into a no, but never a no into a yes.
 
 use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::backup::back_up_first;
 use etcd_backup_core::error::ErrorKind;
 use etcd_backup_core::format::{list, utc};
 use etcd_backup_core::ids::MAIN;
@@ -191,10 +192,11 @@ fn lost_data(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let next_step = advice!("See whether your data is there. With several control-plane nodes, ask a few times:")
         .command(ShellCommand::new("kubectl get namespace kube-system"))
         .then(
-            "Your data is gone if each answer is NotFound, or shows a namespace that is younger than the \
-             data that you expect. In that case, \
-             this shows how to restore it:",
+            "Your data is gone if each answer is NotFound, or shows a namespace that is younger than the data that you \
+             expect.",
         )
+        .then(cluster.lacks_snapshot_of_loss.then(|| back_up_first(&cluster.name, context.shell)))
+        .then("This shows how to restore it:")
         .command(context.shell.plan(&cluster.name))
         .then(loss.has_kubernetes.then(|| context.shell.offer_accept(&cluster.name)));
     Some(data_loss(context, cluster, message, next_step).shown_at(loss.backup.at))

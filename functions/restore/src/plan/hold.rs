@@ -65,6 +65,7 @@ fn meaning(warning: &Warning, plan: &Plan, situation: &Situation) -> Meaning {
         }
         Warning::NoCapacity(_) if lacks_nodes(plan) => MayHarm(Hold::NoCapacity),
 
+        Warning::Backup(BackupWarning::TrashcanNotTaken) => BetterData(Hold::TrashcanNotTaken),
         Warning::Discarded(_) => BetterData(Hold::Discarded),
         Warning::Backup(BackupWarning::Doubtful(_)) => BetterData(Hold::Doubtful),
         Warning::Backup(BackupWarning::NoReplay(_, why)) if why.may_end() => BetterData(Hold::LogNotTaken),
@@ -175,6 +176,10 @@ fn clock_behind(plan: &Plan, situation: &Situation) -> Option<Hold> {
 /// Backups that should have newer data than the chosen one, and can't be read or are damaged.
 fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let (event, backups, metadata) = (&plan.event, &situation.backups, plan.metadata()?);
+    // The etcd of a database in the trashcan has made no later change.
+    if matches!(plan.backup.source, BackupSource::Trashcan(_)) {
+        return None;
+    }
     let state_at = metadata.state_at(plan.backup.at);
     let asked_for = || backups.all.iter().filter(|one| event.at.is_none_or(|at| one.at <= at));
     // etcd only changes with a quorum. So if most members have a good snapshot, those of the others have nothing newer.

@@ -8,7 +8,7 @@ use etcd_backup_aws::{Aws, ec2, kms};
 use etcd_backup_core::cluster::tags::{NAME, REPLACED_BY, RESTORE, RESTORE_MEMBER, UNUSED, WRITTEN_FOR};
 use etcd_backup_core::cluster::{Snapshot, SnapshotState};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{BackupId, MemberKey, VolumeId};
+use etcd_backup_core::ids::{MemberKey, VolumeId};
 use etcd_backup_core::restore::{NewVolume, Plan, Problem, Replacement, Restore, Warning};
 use etcd_backup_core::settings::Settings;
 use futures::future::{join_all, try_join_all};
@@ -120,7 +120,7 @@ async fn key_refusal(aws: &Aws, plan: &Plan, key: &str, snapshots: &[Snapshot]) 
     let of_kms = kms::check_enabled(aws, key).await.err();
     let has_key = |snapshot: &&Snapshot| snapshot.key_arn() == Some(key) && snapshot.state == SnapshotState::Completed;
     let with_key = snapshots.iter().filter(has_key);
-    let is_read = with_key.clone().any(|snapshot| plan.backup.id == BackupId::Snapshot(snapshot.id.clone()));
+    let is_read = with_key.clone().any(|snapshot| plan.backup.id.stored_in() == Some(&snapshot.id));
     // To copy volumes, nothing is read or written.
     if is_read || plan.data.is_none() || of_kms.as_ref().is_some_and(AwsError::is_about_key) {
         return of_kms.filter(AwsError::is_about_key);

@@ -127,6 +127,8 @@ async fn update_accepted(
         Ok(_) if context.settings.is_local() && catalog.backups.accepted.is_none() => return Ok(()),
         Ok((backup, warnings)) if !warnings.iter().any(may_hide_loss) => (Some(backup), None),
         Err(BackupError::Doubtful(loss)) if !loss.is_rival => (loss.earlier.as_ref(), Some(&loss.backup)),
+        // The catalog may have noted an emptied etcd.
+        Err(BackupError::NoBackup(_)) if catalog.backups.accepted_cluster().is_some() => (None, None),
         _ => return Ok(()),
     };
     // If a name is used again, the newest backup is that of a dead cluster until the new etcd has one.

@@ -1,9 +1,9 @@
-//! Finds out whether the backups have all data of the volumes that are left after the loss of a quorum.
+//! Finds out whether the backups have all data of the volumes on which etcd has stopped.
 
 use etcd_backup_core::backup::{Backup, BackupSource, RENEWED_WITHIN};
 use etcd_backup_core::health::Health;
 use etcd_backup_core::ids::VolumeId;
-use etcd_backup_core::restore::Plan;
+use etcd_backup_core::restore::{Hold, Plan};
 use etcd_backup_core::state::{ClusterState, VolumeFault};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
@@ -39,15 +39,19 @@ fn stopped_by(plan: &Plan, situation: &Situation, survivors: &[&VolumeId]) -> Op
         _ => None,
     };
     let has_seen_loss = |earlier: &&Plan| {
-        lost(&plan.state).is_some_and(|now| lost(&earlier.state) == Some(now))
+        // Stopped nodes keep their volumes, so only the hold shows that an earlier plan has seen them.
+        lost(&plan.state) == lost(&earlier.state)
+            && (lost(&plan.state).is_some() || matches!(earlier.hold, Some(Hold::Survivor(_))))
             && survivors.iter().all(|id| earlier.has_volume(id))
     };
     // The times of snapshots only have seconds.
     let by_plans = situation.earlier_plans.iter().filter(has_seen_loss).map(|earlier| earlier.made_at.as_second());
     let by_plans = by_plans.filter_map(|second| Timestamp::from_second(second).ok());
 
-    let others = backups.all.iter().filter(|one| !is_of_survivor(one) && !one.is_from_future(plan.began_at));
-    let ran_at = others.filter_map(|one| Some(backups.metadata(one)?.state_at(one.at))).max();
+    // Without Leases, a survivor's snapshot doesn't show whether etcd ran.
+    let telling = backups.good().filter(|(one, data)| !is_of_survivor(one) || data.has_leases);
+    let ran_at =
+        telling.filter(|(one, _)| !one.is_from_future(plan.began_at)).map(|(one, data)| data.state_at(one.at)).max();
     chain!(by_leases, by_plans).filter(|at| Some(*at + RENEWED_WITHIN) >= ran_at).min()
 }
 

@@ -108,6 +108,7 @@ fn a_warning_holds_a_plan_if_there_is_better_data_or_the_cluster_may_not_start()
         (no_replay(NoReplay::OnlyOnVolumes), "LogNotTaken", ""),
         (no_replay(NoReplay::Pending(BackupId::Snapshot("snap-1".into()))), "LogNotTaken", ""),
         (no_replay(NoReplay::NoSnapshot), "", ""),
+        (Warning::Backup(BackupWarning::TrashcanNotTaken), "TrashcanNotTaken", ""),
         (elsewhere("main"), "UnreadBackups", ""),
         (elsewhere("events"), "", ""),
         (Warning::StateStore(StateStoreWarning::PrivateKeysUnknown(denied())), "", ""),
@@ -243,6 +244,34 @@ fn a_survivor_needs_a_snapshot_from_after_etcd_stopped() {
     }
     let with_time = Event { at: Some(time("06:00")), ..example::event() };
     assert_eq!(hold(&with_time, |it| after("", it)), "Volume:main-c");
+}
+
+#[test]
+fn the_volumes_of_stopped_nodes_need_a_snapshot_from_after_the_stop() {
+    let stopped: fn(&mut Inventory) = |it| it.control_plane_nodes.values_mut().for_each(|node| node.is_stopped = true);
+    let gone: fn(&mut Inventory) = |it| it.volumes.iter_mut().for_each(|volume| volume.attachment = None);
+    let one_stopped: fn(&mut Inventory) = |it| it.control_plane_nodes.get_mut(&"i-a".into()).unwrap().is_stopped = true;
+    for (fate, read, expected) in [
+        (stopped, "", "Survivor:main-a"),
+        (gone, "", "Survivor:main-a"),
+        (stopped, "ab", "Survivor:main-c"),
+        (stopped, "abc", "Volume:main-a"),
+        (gone, "abc", "Volume:main-a"),
+        (one_stopped, "", "Volume:main-a"),
+    ] {
+        let held = hold(&example::event(), |it| {
+            it.inventory = example::cluster(&["main"]);
+            fate(&mut it.inventory);
+            for member in read.chars() {
+                let (id, source) = (BackupId::Snapshot(member.to_string().into()), format!("main-{member}").into());
+                let data = BackupMetadata { data_at: time("06:20"), has_leases: true, ..Default::default() };
+                it.backups.known.insert(id.clone(), Verification::Good(data));
+                let source = BackupSource::Volume(source);
+                it.backups.add(vec![Backup { id, at: time("06:30"), source, member: None, is_pending: false }]);
+            }
+        });
+        assert_eq!(held, expected, "{read}");
+    }
 }
 
 #[test]

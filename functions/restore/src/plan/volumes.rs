@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::cluster::tags::{Tags, is_needed_by_kops};
 use etcd_backup_core::cluster::{Encryption, Snapshot, Volume, VolumeKind, has_etcd_tag};
 use etcd_backup_core::dlm::duplicate_keys;
-use etcd_backup_core::ids::{BackupId, MemberKey};
+use etcd_backup_core::ids::MemberKey;
 use etcd_backup_core::restore::{NewVolume, Replacement, Warning};
 use etcd_backup_core::state_store::MemberSpec;
 use itertools::{Itertools, chain};
@@ -143,11 +143,7 @@ fn backup_snapshot<'a>(situation: &'a Situation) -> Option<&'a Snapshot> {
     let DataSource::Backup(backup, _) = &situation.source else {
         return None;
     };
-    situation
-        .inventory
-        .snapshots
-        .iter()
-        .find(|snapshot| matches!(&backup.id, BackupId::Snapshot(id) if *id == snapshot.id))
+    situation.inventory.snapshots.iter().find(|snapshot| backup.id.stored_in() == Some(&snapshot.id))
 }
 
 fn encryption_in_spec(situation: &Situation, spec: &MemberSpec) -> Option<Encryption> {

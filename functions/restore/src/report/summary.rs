@@ -180,6 +180,7 @@ fn backup_row(plan: &Plan, time: &str) -> Row {
         BackupSource::Volume(_) => format!("snapshot {id}"),
         BackupSource::StateStore => format!("by kops ({id})"),
         BackupSource::File => format!("file {}", sanitize(&id.to_string())),
+        BackupSource::Trashcan(_) => format!("from etcd-manager's trashcan ({id})"),
         BackupSource::Replay { log, .. } => format!("replayed from {id} with the log in {}", log.id),
     };
     ("Backup", format!("{time}, {source}"))

@@ -11,7 +11,7 @@ use jiff::SignedDuration;
 
 use super::accepted::Accepted;
 use super::selection::{Backups, TAKEN_TOGETHER};
-use super::{Backup, BackupMetadata, BackupSource};
+use super::{Backup, BackupMetadata, BackupSource, Reason, Verification};
 use crate::cluster::{Cluster, is_quorum};
 use crate::ids::MAIN;
 use crate::state_store::StateStore;
@@ -221,6 +221,29 @@ impl Backups {
             accepted.as_mut()?.add_foreign(data);
         }
         accepted
+    }
+
+    /// Notes each etcd that has followed the accepted one without `kube-system`, because Kubernetes will begin anew in it.
+    ///
+    /// If its objects are encrypted, nothing else may tell that cluster from the accepted one.
+    pub fn note_emptied_etcds(&mut self) {
+        let Some(Accepted { since, data: Some(own), foreign_member_ids, .. }) = &mut self.accepted else { return };
+        for backup in self.all.iter().filter(|backup| backup.at > *since) {
+            if let Some(Verification::Damaged(Reason::NoKubernetes(ids))) = self.known.get(&backup.id)
+                && !ids.iter().any(|id| own.member_ids.contains(id))
+            {
+                foreign_member_ids.extend(ids);
+            }
+        }
+    }
+
+    /// The record with the figures of a newer backup, if the estimate for an encrypted UID needs them.
+    pub fn accepted_after_read(&self, backup: &Backup) -> Option<Accepted> {
+        let (mut accepted, data) = (self.accepted_cluster()?.clone(), self.metadata(backup)?);
+        let own = accepted.data.as_ref().filter(|own| !data.can_compare_uid(own))?;
+        let is_newer = data.is_same_etcd(own) && data.revision > own.revision && backup.at > accepted.data_seen_at;
+        (is_newer && !accepted.is_foreign(data)).then(|| accepted.refresh(backup.at, data))?;
+        Some(accepted)
     }
 
     /// The record, unless it has no cluster.

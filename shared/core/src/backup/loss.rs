@@ -71,7 +71,7 @@ impl Backups {
 
     /// Whether a backup has an intact database without the namespace `kube-system`.
     pub fn lacks_kubernetes(&self, backup: &Backup) -> bool {
-        self.known.get(&backup.id) == Some(&Verification::Damaged(Reason::NoKubernetes))
+        matches!(self.known.get(&backup.id), Some(Verification::Damaged(Reason::NoKubernetes(_))))
     }
 
     /// The members that have snapshots, without those that etcd no longer lists, or that a rebuild has left out.

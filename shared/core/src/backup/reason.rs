@@ -4,13 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::sanitize;
 
+/// The ids of the members follow, each after a space.
+const NO_KUBERNETES: &str = "no_kubernetes";
+
 /// The names that records have for the reasons on which a decision depends.
 ///
 /// The first name of each is written. The others are those that earlier versions have stored, and must never change.
 const STORED: [(Reason, &[&str]); 5] = [
     (Reason::NoEtcdData, &["no_etcd_data", "The volume is blank: its file system has no etcd data."]),
     (Reason::NoFilesystem, &["no_filesystem", "The volume is blank: it has no filesystem."]),
-    (Reason::NoKubernetes, &["no_kubernetes", "Kubernetes isn't in the database: it has no namespace kube-system."]),
+    (
+        Reason::NoKubernetes(Vec::new()),
+        &[NO_KUBERNETES, "Kubernetes isn't in the database: it has no namespace kube-system."],
+    ),
     (Reason::Protokube, &["protokube", "The volume was set up by protokube, which kops used before etcd-manager."]),
     (Reason::Quarantined, &["quarantined"]),
 ];
@@ -20,8 +26,10 @@ const STORED: [(Reason, &[&str]); 5] = [
 #[serde(from = "String", into = "String")]
 pub enum Reason {
     /// The database is intact, but no API server has used it, or etcd was emptied under a running one.
+    ///
+    /// These are the ids of its members. Earlier versions haven't stored them.
     #[error("Kubernetes isn't in the database: it has no namespace kube-system.")]
-    NoKubernetes,
+    NoKubernetes(Vec<u64>),
     #[error("The volume was set up by protokube, which kops used before etcd-manager.")]
     Protokube,
     #[error("The volume is blank: it has no filesystem.")]
@@ -45,6 +53,9 @@ impl Reason {
 
 impl From<String> for Reason {
     fn from(stored: String) -> Self {
+        if let Some(ids) = stored.strip_prefix(NO_KUBERNETES) {
+            return Self::NoKubernetes(ids.split_whitespace().filter_map(|id| id.parse().ok()).collect());
+        }
         let known = STORED.into_iter().find(|(_, names)| names.contains(&stored.as_str()));
         known.map_or(Self::Other(stored), |(reason, ..)| reason)
     }
@@ -54,6 +65,7 @@ impl From<Reason> for String {
     fn from(reason: Reason) -> Self {
         match reason {
             Reason::Other(text) => text,
+            Reason::NoKubernetes(ids) => ids.iter().fold(NO_KUBERNETES.to_owned(), |text, id| format!("{text} {id}")),
             known => STORED.into_iter().filter(|(one, ..)| *one == known).map(|(_, names)| names[0]).collect(),
         }
     }

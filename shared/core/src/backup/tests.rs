@@ -37,7 +37,7 @@ fn backups(sources: &str) -> Backups {
             let verification = match backup {
                 '-' => continue,
                 '?' | 'p' => None,
-                'e' => Some(Verification::Damaged(Reason::NoKubernetes)),
+                'e' => Some(Verification::Damaged(Reason::NoKubernetes(Vec::new()))),
                 'x' => Some(Verification::Damaged("a reason".to_owned().into())),
                 '!' => Some(Verification::Unreadable("a reason".to_owned().into())),
                 'a' => Some(metadata(10)),
@@ -416,4 +416,50 @@ fn unusable_backups_are_listed_with_the_reason() {
     and 2 more
     ");
     assert!(backups.unusable(Some(&backups.all[0])).is_empty());
+}
+
+/// The data of an etcd whose objects are all encrypted.
+fn encrypted(etcd: u64, revision: u64, keys: usize) -> BackupMetadata {
+    BackupMetadata { member_ids: vec![etcd], revision, keys, installed_at_revision: Some(2), ..Default::default() }
+}
+
+/// Two backups, newest first, from after the etcd 1 was accepted with 100 keys.
+fn after_encrypted(found: [Verification; 2]) -> Backups {
+    let accepted = Some(Accepted::new(NOW - 48.hours(), &encrypted(1, 9_000, 100)));
+    let mut backups = Backups { accepted, ..backups("??") };
+    backups.known.extend(backups.all.iter().map(|backup| backup.id.clone()).zip(found));
+    backups
+}
+
+#[test]
+fn an_encrypted_cluster_that_begins_anew_in_an_emptied_etcd_is_doubtful_however_large_it_is() {
+    for (before, etcd, is_doubtful) in [
+        (Reason::NoKubernetes(vec![2]), 2, true),
+        // `etcd-manager-ctl` has restored the data, in the second case after a loss.
+        (Reason::Quarantined, 2, false),
+        (Reason::NoKubernetes(vec![2]), 3, false),
+        (Reason::NoKubernetes(vec![1]), 1, false),
+    ] {
+        let data = Verification::Good(encrypted(etcd, 9_500, 90));
+        let mut backups = after_encrypted([data, Verification::Damaged(before.clone())]);
+        backups.note_emptied_etcds();
+        assert_eq!(backups.is_doubtful(&backups.all[0]), is_doubtful, "{before:?} {etcd}");
+    }
+}
+
+#[test]
+fn only_the_same_etcd_refreshes_the_figures_of_an_encrypted_cluster() {
+    let installed_anew = BackupMetadata { installed_at_revision: Some(9_100), ..encrypted(1, 9_500, 500) };
+    for (data, expected) in [
+        (encrypted(1, 9_500, 500), Some(500)),
+        (encrypted(2, 9_500, 500), None),
+        (encrypted(1, 8_000, 500), None),
+        (installed_anew, None),
+    ] {
+        let backups = after_encrypted([data.clone(), data].map(Verification::Good));
+        assert_eq!(backups.accepted_after_read(&backups.all[0]).map(|it| it.data.unwrap().keys), expected);
+    }
+    let mut readable = backups("AA");
+    readable.accepted = Some(Accepted::new(readable.all[1].at, readable.metadata(&readable.all[1]).unwrap()));
+    assert!(readable.accepted_after_read(&readable.all[0]).is_none());
 }

@@ -22,8 +22,12 @@ pub enum BackupWarning {
     FromFuture(Truncated<BackupId, 3>),
     OtherEncryptionKeys(Vec<String>),
     EncryptionKeysUnchecked(Vec<String>),
-    OtherCluster { is_certain: bool },
+    OtherCluster {
+        is_certain: bool,
+    },
     TimeOfFile,
+    /// See [`Backups::lacks_snapshot_of_loss`](super::Backups::lacks_snapshot_of_loss).
+    TrashcanNotTaken,
 }
 
 impl BackupWarning {
@@ -90,11 +94,21 @@ impl BackupWarning {
                 }
             )
             .topic("disaster-recovery"),
+            Self::TrashcanNotTaken => back_up_first(cluster, shell),
             Self::TimeOfFile => {
                 "No object shows the time of the data, so the plan has that of the file. The data may be older.".into()
             }
         }
     }
+}
+
+/// The step before the restore of an emptied etcd whose volumes have no snapshot from after the loss.
+pub fn back_up_first(cluster: &ClusterName, shell: &Shell) -> Advice {
+    advice!(
+        "Take a backup first, and then make a new plan. etcd-manager keeps the old database on the volumes, with the \
+         changes that no backup has yet:"
+    )
+    .command(shell.etcd_backup("backup", cluster))
 }
 
 /// A backup that belongs to another Kubernetes cluster than the name should have.
@@ -108,6 +122,9 @@ pub struct Doubtful {
     pub is_rival: bool,
     /// Whether a restore that the stack doesn't know has brought this data, so that somebody probably wants it.
     pub is_restored: bool,
+    /// Whether a new snapshot would have newer data than `earlier`, in its trashcan.
+    #[serde(default)]
+    pub lacks_snapshot: bool,
     /// Whether `accept` would refuse. It isn't stored, because it may change any time.
     #[serde(skip)]
     pub is_unacceptable: bool,
@@ -158,7 +175,14 @@ impl NoReplay {
 impl Doubtful {
     /// A doubtful backup about which nothing else was looked up.
     pub fn new(backup: &Backup) -> Self {
-        Self { backup: backup.clone(), earlier: None, is_rival: false, is_restored: false, is_unacceptable: false }
+        Self {
+            backup: backup.clone(),
+            earlier: None,
+            is_rival: false,
+            is_restored: false,
+            lacks_snapshot: false,
+            is_unacceptable: false,
+        }
     }
 
     /// Why a plan is refused, with a command for each cluster that the person may want. The likelier one is first.
@@ -204,6 +228,8 @@ impl Doubtful {
 
     fn offer_earlier(&self, request: &Request) -> Option<Advice> {
         let Backup { at, id, .. } = self.earlier.as_ref()?;
-        Some(advice!("To use the last backup of the earlier cluster, from {at}:").command(request.with_backup(id)))
+        let offer =
+            advice!("To use the last backup of the earlier cluster, from {at}:").command(request.with_backup(id));
+        Some(if self.lacks_snapshot { back_up_first(request.cluster, request.shell).then(offer) } else { offer })
     }
 }

@@ -49,7 +49,7 @@ pub enum Hold {
     ClockBehind,
     #[error("etcd may have been emptied before this backup, and the older ones can't be read")]
     MayBeEmptied,
-    /// One of too few volumes that are left of `main`. No snapshot from after etcd stopped was read.
+    /// A volume of `main` on which etcd has stopped. No snapshot from after etcd stopped was read.
     #[error("the volume {0} of main may have newer data than any backup")]
     Survivor(VolumeId),
     #[error("no completed snapshot has etcd's log of that time yet")]
@@ -64,6 +64,8 @@ pub enum Hold {
     EncryptionKey,
     #[error("the autoscaling groups launch too few control-plane nodes for a quorum")]
     NoCapacity,
+    #[error("the volumes still have the data from before etcd was emptied, and no snapshot has it yet")]
+    TrashcanNotTaken,
 }
 
 impl Hold {

@@ -27,6 +27,8 @@ pub(crate) struct Inode {
     pub(super) number: u32,
     pub(crate) kind: Kind,
     pub(crate) size_bytes: u64,
+    /// In seconds since 1970.
+    pub(crate) modified: u32,
     /// The initial value for the checksums of its directory and extent blocks.
     pub(super) checksum_seed: Option<u32>,
     /// The first node of its extent tree.
@@ -72,6 +74,7 @@ impl Ext4<'_> {
             number,
             kind,
             size_bytes: u64::from(le32(&bytes, 0x6c)) << 32 | u64::from(le32(&bytes, 0x4)),
+            modified: le32(&bytes, 0x10),
             checksum_seed,
             extents: bytes[0x28..0x64].to_vec(),
         })

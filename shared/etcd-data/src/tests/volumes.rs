@@ -5,9 +5,9 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 
 use super::{BLOCK_BYTES, OWN, SHARED, Volume, file_with, volumes};
-use crate::ReadError;
 use crate::database::{Database, write_database};
 use crate::member::{Member, NewCluster};
+use crate::{ReadError, trashcan};
 
 fn read_all(file: &File) -> Vec<u8> {
     let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
@@ -50,12 +50,20 @@ fn old_databases_are_ignored() {
     }
 }
 
-/// The half-filled databases are intact, and have `kube-system` and the higher revision.
+/// The half-filled databases are intact, and have `kube-system` and the higher revisions.
 #[test]
-fn a_quarantined_database_is_not_copied() {
-    for volume in volumes(SHARED, "trashcans/half-copied").values() {
-        assert_eq!(volume.database().unwrap_err(), ReadError::Quarantined);
-    }
+fn a_quarantined_database_is_not_copied_and_the_trashcan_has_the_complete_one() {
+    let volume = &volumes(SHARED, "trashcans/half-copied-twice")["a"];
+    assert_eq!(volume.database().unwrap_err(), ReadError::Quarantined);
+
+    let before = volumes(SHARED, "trashcans/before-two-copies")["a"].database().unwrap().1;
+    let member_ids = Database::open(before).unwrap().summary().unwrap().member_ids;
+    let [token] = &trashcan::tokens(volume, &member_ids).unwrap()[..] else { panic!("not one token") };
+    let mut file = tempfile::tempfile().unwrap();
+    trashcan::copy_database(volume, token, &mut file).unwrap();
+    assert_eq!(Database::open(file).unwrap().summary().unwrap().revision, 166);
+    assert_eq!(trashcan::tokens(volume, &[1]).unwrap(), [""; 0]);
+    assert!(matches!(trashcan::copy_database(volume, "other", &mut Vec::new()), Err(ReadError::Damaged(_))));
 }
 
 #[test]

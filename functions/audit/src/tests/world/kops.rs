@@ -265,7 +265,7 @@ impl World {
         match kops.other_contents.get(&volume.id) {
             Some(other) => other.clone(),
             None if key.is_main() => Verification::Good(kops.data.clone()),
-            None => Verification::Damaged(Reason::NoKubernetes),
+            None => Verification::Damaged(Reason::NoKubernetes(Vec::new())),
         }
     }
 
