@@ -9,7 +9,7 @@ SHELL := bash
 FUNCTIONS := converge audit restore
 PYTHON := .venv/bin/python
 # The Python files that mypy checks.
-TYPED := $(addprefix tools/bench/,breadth.py measuring.py scale.py) $(addprefix tests/harness/,capacity.py costs.py emulated_aws/s3_reads.py kops_backups.py large_account.py)
+TYPED := $(addprefix tools/bench/,breadth.py measuring.py scale.py) $(addprefix tests/harness/,capacity.py costs.py emulated_aws/s3_reads.py kops_backups.py large_account.py trashcans.py)
 # A distribution's Python is built with optimizations, and needs a third less time than pyenv's.
 BASE_PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, tomllib; print("/usr/bin/python3")' 2>/dev/null || echo python3)
 PIP := $(PYTHON) -m pip --disable-pip-version-check

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from harness.cases import cases
-from harness.images import files_in, put_on, read_file, trashcan_set
+from harness.images import emptied_image, files_in, put_on, read_file, replaced_image, sound_image, trashcan_set
 from harness.restore_helpers import apply, ask, calls_of, plan, refusal
 from harness.stack import STORE
 from harness.trashcans import emptied_cluster, move_to_set
@@ -73,7 +73,39 @@ def test_a_rollback_finds_the_trashcan_of_the_replaced_volumes(aws, tmp_path):
     done = aws.plan_and_restore({"cluster": cluster.name, "backup": cluster.last_backup})
     aws.advance(minutes=10)
     assert revision_of(aws, cluster, tmp_path, "--state", STORE, "--backup", done["restore_id"]) == 180
-    assert plan(aws, cluster, backup=done["restore_id"])["backup"]["kind"] == "trashcan"
+    planned = plan(aws, cluster, backup=done["restore_id"])
+    assert planned["backup"]["kind"] == "trashcan" and "already restored" not in planned["text"]
+
+
+@pytest.mark.slow
+def test_a_time_after_the_loss_gets_the_trashcan_and_later_damage_still_holds_the_plan(aws):
+    cluster, at = emptied_cluster(aws, "emptied"), f"{aws.now:%FT%TZ}"
+    aws.advance(minutes=5)
+    cluster.back_up()
+    assert plan(aws, cluster, at=at)["backup"]["kind"] == "trashcan"
+
+    aws.advance(hours=5)
+    cluster.back_up()
+    assert "damaged" not in plan(aws, cluster)["held_because"]
+    file = cluster.file_in(STORE, f"backups/etcd/main/{cluster.back_up_by_kops(STORE)}/etcd.backup.gz")
+    aws.boto("s3").put_object(**file, Body=b"damaged")
+    assert "the newer backups are damaged" in plan(aws, cluster)["held_because"]
+
+
+@pytest.mark.slow
+def test_the_trashcan_of_a_cluster_that_began_anew_is_refused_without_a_record(aws):
+    cluster, aws.settings["STATE_STORE"] = aws.cluster(), "none"
+    put_on(aws, cluster, {f"main/{name}": replaced_image("main", "abc", name) for name in "abc"})
+    cluster.back_up()
+    aws.advance(minutes=30)
+    put_on(aws, cluster, {f"main/{name}": sound_image("main", "abc", name) for name in "abc"})
+    cluster.let_etcd_live()
+    for _ in range(2):
+        cluster.back_up()
+        aws.advance(minutes=30)
+    cluster.replace_etcd({f"main/{name}": emptied_image("abc", name) for name in "abc"}, is_quarantined=True)
+    cluster.back_up()
+    assert refusal(plan, aws, cluster).type == "BackupDoubtful"
 
 
 def test_after_kubernetes_has_begun_anew_the_trashcan_is_offered_and_outlasts_accept(aws, tmp_path):

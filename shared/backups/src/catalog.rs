@@ -382,7 +382,7 @@ impl<'a> Catalog<'a> {
 
     async fn fetch(&mut self, backup: &Backup) -> Result<OpenBackup, OpenError> {
         match (&backup.id, self.state_store.backup_store(&MAIN.into())) {
-            (BackupId::Snapshot(id) | BackupId::Trashcan(id, _), _) => self.fetch_snapshot(id, backup).await,
+            (id, _) if let Some(id) = id.stored_in() => self.fetch_snapshot(id, backup).await,
             (BackupId::Kops(_), Some(store)) => open::kops_backup(self.aws, store, backup.clone()).await,
             _ => {
                 let unknown = AwsError::permanent("s3:GetObject", "the state store is unknown");

@@ -63,10 +63,13 @@ pub(crate) async fn snapshot(aws: &Aws, id: &SnapshotId, backup: Backup) -> Resu
             let sha256 = hasher.finish();
             return examine(backup, file, sha256, info);
         };
-        let info = trashcan::copy_database(volume, token, &mut hasher)?;
+        let (info, modified) = trashcan::copy_database(volume, token, &mut hasher)?;
         let sha256 = hasher.finish();
         let mut opened = examine(Backup { at: backup.listed().at, ..backup }, file, sha256, info)?;
         opened.metadata.etcd_version = opened.database.summary()?.etcd_version;
+        // If all objects are encrypted, only the file has a time.
+        let of_file = Timestamp::constant(modified.into(), 0).min(opened.backup.at);
+        opened.metadata.data_at = opened.contents.written_at.unwrap_or(of_file);
         opened.backup.at = opened.metadata.data_at;
         Ok(opened)
     })

@@ -44,12 +44,12 @@ pub struct Choice {
 /// If there is no good backup, or if it is doubtful and the selector doesn't ask for it.
 pub async fn choose(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, BackupError> {
     loop {
-        let mut choice = best(catalog, selector).await?;
+        let (mut choice, improved) = best(catalog, selector).await?;
         // Other backups may be read now, and the disk may only have room for one.
         let backup = choice.opened.backup.clone();
         let metadata = choice.opened.metadata.clone();
         catalog.kept = Some(choice.opened);
-        let mut warnings = doubts(catalog, selector, &backup).await?;
+        let mut warnings = doubts(catalog, selector, improved.as_ref().unwrap_or(&backup)).await?;
         warnings.append(&mut choice.warnings);
         warnings.extend(other_encryption_keys(catalog, &metadata).await?);
         let opened = catalog.open(&backup).await?;
@@ -72,7 +72,7 @@ pub async fn pick(catalog: &mut Catalog<'_>) -> Result<(Backup, BackupMetadata, 
 ///
 /// A replayed state may lack the objects that aren't in `part`.
 pub async fn newest(catalog: &mut Catalog<'_>, selector: &Selector, part: Selection) -> Result<Choice, BackupError> {
-    let base = best(catalog, selector).await?;
+    let (base, _) = best(catalog, selector).await?;
     replayed(catalog, base, selector.at(), part).await
 }
 
@@ -146,50 +146,34 @@ async fn replayed(
 }
 
 /// Like [`stored`], unless etcd-manager has replaced that etcd since, and its trashcan has later changes.
-async fn best(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, BackupError> {
-    if let Some(id @ BackupId::Trashcan(snapshot, token)) = selector.id() {
-        let snapshot = BackupId::Snapshot(snapshot.clone());
-        named(catalog, Some(&snapshot)).await?;
-        let found =
-            catalog.backups.all.iter().find(|one| one.id == snapshot).and_then(|it| it.in_trashcan(token, it.at));
-        let backup = found.ok_or_else(|| BackupError::UnknownBackup(id.clone(), None))?;
-        let opened = catalog.open(&backup).await?;
-        let only = Backups { all: vec![backup], ..catalog.backups.clone() };
-        let opened = opened.ok_or_else(|| why_none(&only, catalog, selector))?;
-        return Ok(Choice { warnings: Vec::from_iter(opened.metadata.fault.map(BackupWarning::Faulty)), opened });
+///
+/// In that case, the second value is the stored backup that the choice improves on, if there is one.
+async fn best(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<(Choice, Option<Backup>), BackupError> {
+    if let Some(id @ BackupId::Trashcan(..)) = selector.id() {
+        let opened = named_in_trashcan(catalog, selector, id).await?;
+        return Ok((
+            Choice { warnings: Vec::from_iter(opened.metadata.fault.map(BackupWarning::Faulty)), opened },
+            None,
+        ));
     }
     let mut choice = stored(catalog, selector).await;
-    let (replaced, snapshots) = match (&choice, selector.id()) {
-        (Ok(Choice { opened, .. }), None) if !catalog.backups.is_doubtful(&opened.backup) => {
-            (Some(Replaced::of_backup(&opened.backup, &opened.metadata)), eligible(&catalog.backups, None))
-        }
-        (Err(BackupError::NoBackup(_)), None) => {
-            (catalog.backups.replaced_without_backup(), eligible(&catalog.backups, None))
-        }
-        // The snapshots for a rollback also have the trashcans.
-        (Err(BackupError::NoBackup(_)), Some(id @ BackupId::Restore(_))) => {
-            let ids = named(catalog, Some(id)).await?;
-            let snapshots = catalog.backups.filter(|one| ids.contains(&one.id));
-            let at = snapshots.all.last().map(|first| first.at);
-            let before = catalog.read_newest(|all| eligible(all, at)).await?;
-            let replaced = match before.newest() {
-                Next::Take(backup, data) => Some(Replaced::of_backup(backup, data)),
-                _ => catalog.backups.replaced_without_backup(),
-            };
-            (replaced, snapshots)
-        }
-        _ => return choice,
+    let base = choice.as_ref().ok().map(|choice| choice.opened.backup.clone());
+    let Some(replaced) = replaced_etcd(catalog, selector, &choice).await? else { return Ok((choice?, None)) };
+    let named = named(catalog, selector.id()).await?;
+    let allow = |all: &Backups| match selector.id() {
+        Some(_) => all.filter(|backup| named.contains(&backup.id)),
+        None => eligible(all, None),
     };
-    let Some(replaced) = replaced else { return choice };
-    let snapshots = snapshots.with_trashcan(&replaced, Timestamp::now());
-    if !snapshots.is_empty() {
+    if allow(&catalog.backups).has_new_etcd_after(&replaced) {
         // The disk may only have room for one.
         catalog.kept = choice.ok().map(|choice| choice.opened);
-        let found = trashcan::find(catalog, snapshots, &replaced, selector.at()).await?;
-        if let Some(found) = found
+        // For a time, the later snapshots are still unread.
+        let snapshots = catalog.read_newest(allow).await?.with_trashcan(&replaced, Timestamp::now());
+        if let Some(found) = trashcan::find(catalog, snapshots, &replaced, selector.at()).await?
             && let Some(opened) = catalog.open(&found).await?
         {
-            return Ok(Choice { opened, warnings: Vec::new() });
+            let allowed = allow(&catalog.backups).filter(|one| is_from_before(one, selector.at()));
+            return Ok((with_warnings(opened, &allowed, catalog, selector), base));
         }
         // A snapshot may have turned out to be unreadable.
         choice = stored(catalog, selector).await;
@@ -197,7 +181,45 @@ async fn best(catalog: &mut Catalog<'_>, selector: &Selector) -> Result<Choice, 
     let mut choice = choice?;
     let lacks_snapshot = *selector == Selector::Latest && lacks_snapshot_of_loss(catalog, &choice.opened.backup);
     choice.warnings.extend(lacks_snapshot.then_some(BackupWarning::TrashcanNotTaken));
-    Ok(choice)
+    Ok((choice, None))
+}
+
+/// The etcd whose last changes would be better than what [`stored`] has returned.
+async fn replaced_etcd(
+    catalog: &mut Catalog<'_>,
+    selector: &Selector,
+    stored: &Result<Choice, BackupError>,
+) -> Result<Option<Replaced>, BackupError> {
+    Ok(match (stored, selector.id()) {
+        (Ok(Choice { opened, .. }), None) if !catalog.backups.is_doubtful(&opened.backup) => {
+            Some(Replaced::of_backup(&opened.backup, &opened.metadata))
+        }
+        (Err(BackupError::NoBackup(_)), None) => catalog.backups.replaced_without_backup(),
+        // The snapshots for a rollback also have the trashcans.
+        (Err(BackupError::NoBackup(_)), Some(id @ BackupId::Restore(_))) => {
+            let ids = named(catalog, Some(id)).await?;
+            let at = catalog.backups.all.iter().rfind(|one| ids.contains(&one.id)).map(|first| first.at);
+            match catalog.read_newest(|all| eligible(all, at)).await?.newest() {
+                Next::Take(backup, data) => Some(Replaced::of_backup(backup, data)),
+                _ => catalog.backups.replaced_without_backup(),
+            }
+        }
+        _ => None,
+    })
+}
+
+async fn named_in_trashcan(
+    catalog: &mut Catalog<'_>,
+    selector: &Selector,
+    id: &BackupId,
+) -> Result<OpenBackup, BackupError> {
+    let snapshot = id.stored_in().cloned().map(BackupId::Snapshot);
+    named(catalog, snapshot.as_ref()).await?;
+    let snapshot = catalog.backups.all.iter().find(|one| Some(&one.id) == snapshot.as_ref());
+    let snapshot = snapshot.ok_or_else(|| BackupError::UnknownBackup(id.clone(), None))?;
+    let backup = Backup { id: id.clone(), source: BackupSource::Trashcan(snapshot.clone().into()), ..snapshot.clone() };
+    let opened = catalog.open(&backup).await?;
+    opened.ok_or_else(|| why_none(&Backups { all: vec![backup], ..catalog.backups.clone() }, catalog, selector))
 }
 
 fn lacks_snapshot_of_loss(catalog: &Catalog, last_good: &Backup) -> bool {
@@ -216,6 +238,11 @@ pub(crate) async fn stored(catalog: &mut Catalog<'_>, selector: &Selector) -> Re
     };
     let (allowed, opened) = catalog.open_newest(allow).await?;
     let opened = opened.ok_or_else(|| why_none(&allowed, catalog, selector))?;
+    Ok(with_warnings(opened, &allowed, catalog, selector))
+}
+
+/// The choice of a backup instead of the other allowed ones.
+fn with_warnings(opened: OpenBackup, allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Choice {
     let mut warnings = Vec::from_iter(opened.metadata.fault.map(BackupWarning::Faulty));
     let ignored: Truncated<_, _> =
         catalog.backups.all.iter().filter(|other| !is_from_before(other, None)).map(|other| other.id.clone()).collect();
@@ -226,7 +253,7 @@ pub(crate) async fn stored(catalog: &mut Catalog<'_>, selector: &Selector) -> Re
     if !passed_over.is_empty() {
         warnings.push(BackupWarning::PassedOver(opened.backup.at, passed_over));
     }
-    Ok(Choice { opened, warnings })
+    Choice { opened, warnings }
 }
 
 /// The problem if none of the allowed backups is good.
@@ -307,7 +334,7 @@ async fn doubts(
 ) -> Result<Vec<BackupWarning>, BackupError> {
     // The history isn't doubtful, but it may be an emptied etcd.
     let of_history = catalog.backups.is_foreign(backup).then_some(BackupWarning::OtherCluster { is_certain: true });
-    // A database in the trashcan is from before the loss that the later backups show.
+    // Without an earlier backup, a database in the trashcan is only chosen if it is of the accepted etcd.
     if selector.id().is_some() || matches!(backup.source, BackupSource::Trashcan(_)) {
         let warning = catalog.backups.is_doubtful(backup).then(|| BackupWarning::Doubtful(Doubtful::new(backup)));
         return Ok(Vec::from_iter(warning.or(of_history)));
@@ -361,7 +388,12 @@ async fn find_loss(
                 let rivals = allowed.rival(backup).map(|rival| pair(backup, rival, true));
                 let loss = allowed.loss(Timestamp::now()).filter(|it| it.has_kubernetes && at.is_none());
                 let doubtful = allowed.doubtful_candidate().or(loss.as_ref().map(|loss| &loss.backup));
-                return Ok(rivals.or_else(|| Some(pair(doubtful?, backup, false))));
+                return match (rivals, doubtful) {
+                    (None, Some(doubtful)) => {
+                        with_last_change(catalog, pair(doubtful, backup, false), at).await.map(Some)
+                    }
+                    (rivals, _) => Ok(rivals),
+                };
             }
             Doubt::Yes(last) => break last,
         }
@@ -371,17 +403,25 @@ async fn find_loss(
         None => None,
     };
     let is_restored = is_from_unknown_restore(&catalog.backups, backup, earlier.as_ref());
-    let lacks_snapshot = earlier.as_ref().is_some_and(|earlier| lacks_snapshot_of_loss(catalog, earlier));
-    let replaced = match &earlier {
+    with_last_change(catalog, Doubtful { earlier, is_restored, ..Doubtful::new(backup) }, at).await.map(Some)
+}
+
+/// Offers the earlier cluster's database in the trashcan instead of its last backup, or asks for a snapshot of it.
+async fn with_last_change(
+    catalog: &mut Catalog<'_>,
+    mut loss: Doubtful,
+    at: Option<Timestamp>,
+) -> Result<Doubtful, BackupError> {
+    loss.lacks_snapshot = loss.earlier.as_ref().is_some_and(|earlier| lacks_snapshot_of_loss(catalog, earlier));
+    let replaced = match &loss.earlier {
         Some(earlier) => catalog.backups.metadata(earlier).map(|data| Replaced::of_backup(earlier, data)),
         None => catalog.backups.replaced_without_backup(),
     };
-    let mut in_trashcan = None;
     if let Some(replaced) = replaced {
         let snapshots = eligible(&catalog.backups, None).with_trashcan(&replaced, Timestamp::now());
-        in_trashcan = trashcan::find(catalog, snapshots, &replaced, at).await?;
+        loss.earlier = trashcan::find(catalog, snapshots, &replaced, at).await?.or(loss.earlier);
     }
-    Ok(Some(Doubtful { earlier: in_trashcan.or(earlier), is_restored, lacks_snapshot, ..Doubtful::new(backup) }))
+    Ok(loss)
 }
 
 /// Whether a doubtful backup's cluster came with restored volumes, after the accepted cluster was last seen.

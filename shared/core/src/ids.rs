@@ -129,7 +129,7 @@ pub enum BackupId {
     /// A backup of kops, by the name of its folder: `2026-11-22T06:15:02Z-000042`.
     Kops(SmolStr),
     /// The database with this token in the trashcan of a snapshot: `snap-0123456789abcdef0/Hq3pV0dLr8e5mYkT2uWx_A`.
-    Trashcan(SnapshotId, SmolStr),
+    Trashcan(Box<SnapshotId>, Box<str>),
     /// The snapshots that this restore has taken of the volumes that it replaced.
     Restore(RestoreId),
     /// A file on the person's computer, by its absolute path. Only `--file` names one, so `from_str` refuses it.
@@ -140,13 +140,14 @@ impl BackupId {
     /// `None` unless the token could be etcd-manager's, which is random bytes in Base64 for URLs.
     pub fn in_trashcan(snapshot: &SnapshotId, token: &str) -> Option<Self> {
         let is_token = token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        (is_token && (1..=64).contains(&token.len())).then(|| Self::Trashcan(snapshot.clone(), token.into()))
+        (is_token && (1..=64).contains(&token.len())).then(|| Self::Trashcan(snapshot.clone().into(), token.into()))
     }
 
     /// The snapshot that has it.
     pub fn stored_in(&self) -> Option<&SnapshotId> {
         match self {
-            Self::Snapshot(id) | Self::Trashcan(id, _) => Some(id),
+            Self::Snapshot(id) => Some(id),
+            Self::Trashcan(id, _) => Some(id),
             _ => None,
         }
     }

@@ -42,17 +42,21 @@ pub fn tokens(volume: &dyn ReadVolume, member_ids: &[u64]) -> Result<Vec<String>
     Ok(found.into_iter().map(|(_, token)| token).collect())
 }
 
-/// Copies the database with this token to a file.
+/// Copies the database with this token to a file. The number is the time of its last write, in seconds since 1970.
 ///
 /// # Errors
 ///
 /// [`ReadError::Damaged`] if the trashcan has no such database.
-pub fn copy_database(volume: &dyn ReadVolume, token: &str, target: &mut dyn Write) -> Result<VolumeInfo, ReadError> {
+pub fn copy_database(
+    volume: &dyn ReadVolume,
+    token: &str,
+    target: &mut dyn Write,
+) -> Result<(VolumeInfo, u32), ReadError> {
     let (ext4, directory) = (Ext4::open(volume)?, format!("{TRASHCAN}/{token}"));
     let database =
         database_in(&ext4, &directory)?.ok_or_else(|| ReadError::damaged(format!("{directory} has no database.")))?;
     // `/state` and the free space are those of the later etcd.
     let info = VolumeInfo { member_id: member_id(&ext4, &directory), ..VolumeInfo::default() };
     ext4.copy(&database, target)?;
-    Ok(info)
+    Ok((info, database.modified))
 }

@@ -29,7 +29,7 @@ impl Reminders<'_> {
         let (history, now) = (&self.context.account.memory.of(&finding.cluster).history, self.context.now);
         let is_recent =
             |key: &FindingKey| history.sent.iter().any(|sent| sent.key == *key && now <= sent.since + REMINDED_AFTER);
-        is_from_aws(&self.event) && self.was_sent(finding) && finding.keys().iter().any(is_recent)
+        is_from_aws(self.event) && self.was_sent(finding) && finding.keys().iter().any(is_recent)
     }
 
     /// Whether the list of all findings has one.
@@ -38,7 +38,7 @@ impl Reminders<'_> {
         let history = &memory.of(&finding.cluster).history;
         let have_audits_stopped = memory.of(&None).last_audit_at.is_none_or(|at| now > at + AUDITED_EVERY * 2);
         let is_confirmed = || have_audits_stopped || finding.keys().iter().any(|key| history.is_confirmed(key, now));
-        !is_from_aws(&self.event)
+        !is_from_aws(self.event)
             || match finding.severity {
                 // The schedule repeats a check that has crashed before the next audit.
                 Severity::Warning if finding.cause == Cause::CheckCrashed => is_confirmed(),

@@ -48,6 +48,8 @@ use crate::output::response::Audit;
 
 const TICK: SignedDuration = SignedDuration::from_mins(5);
 
+type ReadReplica = dyn Fn(&World, &ClusterName) -> Result<Replica, AwsError>;
+
 pub struct World {
     pub now: Timestamp,
     variables: BTreeMap<String, String>,
@@ -63,7 +65,7 @@ pub struct World {
     /// Whether the schedule of the restore function runs.
     pub is_checking: bool,
     pub has_versioning: bool,
-    pub replica: Option<Box<dyn Fn(&World, &ClusterName) -> Result<Replica, AwsError>>>,
+    pub replica: Option<Box<ReadReplica>>,
     pub subscribers: Subscribers,
 
     /// The sources that can't be read.

@@ -176,10 +176,6 @@ fn clock_behind(plan: &Plan, situation: &Situation) -> Option<Hold> {
 /// Backups that should have newer data than the chosen one, and can't be read or are damaged.
 fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     let (event, backups, metadata) = (&plan.event, &situation.backups, plan.metadata()?);
-    // The etcd of a database in the trashcan has made no later change.
-    if matches!(plan.backup.source, BackupSource::Trashcan(_)) {
-        return None;
-    }
     let state_at = metadata.state_at(plan.backup.at);
     let asked_for = || backups.all.iter().filter(|one| event.at.is_none_or(|at| one.at <= at));
     // etcd only changes with a quorum. So if most members have a good snapshot, those of the others have nothing newer.
@@ -205,7 +201,9 @@ fn newer_backups(plan: &Plan, situation: &Situation) -> Option<Hold> {
     if after(STALE_AFTER).any(|one| backups.is_unreadable(one)) {
         return Some(Hold::UnreadBackups);
     }
-    let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one) && !was_blank(one))?;
+    // The trashcan has all that there was before the new etcd.
+    let is_replaced = |one| matches!(plan.backup.source, BackupSource::Trashcan(_)) && backups.shows_new_etcd(one);
+    let damaged = after(DAMAGE_ALLOWED).find(|one| backups.is_damaged(one) && !was_blank(one) && !is_replaced(one))?;
     Some(Hold::Damaged(state_at, damaged.at))
 }
 

@@ -25,7 +25,7 @@ pub fn warning(plan: &Plan, situation: &Situation) -> Option<Warning> {
 fn recent_restore(plan: &Plan, situation: &Situation) -> Option<Warning> {
     let restored_at = situation.cluster().restored_at().filter(|at| plan.made_at < *at + RESTORE_MENTIONED_FOR)?;
     // A restore takes the snapshots for its rollback after it has created its volumes. Older ones are of another restore.
-    let rolls_it_back = plan.event.named_restore().is_some() && plan.backup.at >= restored_at;
+    let rolls_it_back = plan.event.named_restore().is_some() && plan.backup.listed().at >= restored_at;
     let creator = situation.restores.latest().filter(|restore| restore.is_in_use(&plan.state));
     (!rolls_it_back).then(|| Warning::AlreadyRestored(restored_at, creator.map(Restore::id).cloned()))
 }

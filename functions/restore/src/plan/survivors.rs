@@ -29,7 +29,12 @@ fn stopped_by(plan: &Plan, situation: &Situation, survivors: &[&VolumeId]) -> Op
     // A node that has come since may have ended an earlier outage.
     let attachments = survivors.iter().filter_map(|id| situation.inventory.volume(id)?.attachment.as_ref());
     let attached_at = attachments.map(|attachment| attachment.since).max();
-    let at_rest = backups.good().filter(|(one, data)| is_of_survivor(one) && data.state_at(one.at) < one.at);
+    let of_survivors =
+        || backups.good().filter(|(one, _)| is_of_survivor(one)).map(|(one, data)| (one, data.state_at(one.at)));
+    // The Leases of a member that was cut off are old while the others run on.
+    let newest = of_survivors().map(|(_, state_at)| state_at).max();
+    let at_rest =
+        of_survivors().filter(|(one, state_at)| *state_at < one.at && Some(*state_at + RENEWED_WITHIN) >= newest);
     let by_leases = at_rest.map(|(one, _)| one.at).filter(|at| Some(*at) >= attached_at);
 
     let lost = |state: &ClusterState| match state {

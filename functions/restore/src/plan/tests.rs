@@ -257,14 +257,18 @@ fn the_volumes_of_stopped_nodes_need_a_snapshot_from_after_the_stop() {
         (stopped, "ab", "Survivor:main-c"),
         (stopped, "abc", "Volume:main-a"),
         (gone, "abc", "Volume:main-a"),
+        // The members in capitals still ran.
+        (gone, "aBC", "Survivor:main-a"),
         (one_stopped, "", "Volume:main-a"),
     ] {
         let held = hold(&example::event(), |it| {
             it.inventory = example::cluster(&["main"]);
             fate(&mut it.inventory);
             for member in read.chars() {
-                let (id, source) = (BackupId::Snapshot(member.to_string().into()), format!("main-{member}").into());
-                let data = BackupMetadata { data_at: time("06:20"), has_leases: true, ..Default::default() };
+                let data_at = time(if member.is_uppercase() { "06:30" } else { "06:20" });
+                let (id, source) =
+                    (BackupId::Snapshot(member.to_string().into()), format!("main-{member}").to_lowercase().into());
+                let data = BackupMetadata { data_at, has_leases: true, ..Default::default() };
                 it.backups.known.insert(id.clone(), Verification::Good(data));
                 let source = BackupSource::Volume(source);
                 it.backups.add(vec![Backup { id, at: time("06:30"), source, member: None, is_pending: false }]);

@@ -57,24 +57,33 @@ impl Backups {
     }
 
     /// Whether a backup shows that etcd-manager has started a new etcd, or may have.
-    fn shows_new_etcd(&self, backup: &Backup) -> bool {
+    pub fn shows_new_etcd(&self, backup: &Backup) -> bool {
         self.is_quarantined(backup) || self.lacks_kubernetes(backup) || self.is_doubtful(backup)
+    }
+
+    /// Whether a backup that was read shows a new etcd in the place of this one.
+    pub fn has_new_etcd_after(&self, replaced: &Replaced) -> bool {
+        self.all.iter().any(|one| self.follows(one, replaced))
+    }
+
+    fn follows(&self, backup: &Backup, replaced: &Replaced) -> bool {
+        backup.at + CLOCK_SKEW_MAX >= replaced.seen_at && self.shows_new_etcd(backup)
     }
 
     /// The snapshots in whose trashcan an etcd may be: the newest one of each volume, if it shows a new etcd.
     pub fn with_trashcan(&self, replaced: &Replaced, now: Timestamp) -> Vec<Backup> {
         let completed = self.all.iter().filter(|one| one.id.snapshot().is_some() && !one.is_pending);
         let newest = completed.filter(|one| !one.is_from_future(now)).unique_by(|one| &one.source);
-        newest.filter(|one| one.at + CLOCK_SKEW_MAX >= replaced.seen_at && self.shows_new_etcd(one)).cloned().collect()
+        newest.filter(|one| self.follows(one, replaced)).cloned().collect()
     }
 
     /// The good databases that were found in the trashcans of these backups.
     pub fn found_in_trashcans(&self) -> Vec<Backup> {
         let found = self.known.iter().filter_map(|(id, verification)| {
-            let (BackupId::Trashcan(snapshot, token), Verification::Good(data)) = (id, verification) else {
+            let (BackupId::Trashcan(_, token), Verification::Good(data)) = (id, verification) else {
                 return None;
             };
-            self.all.iter().find(|one| one.id.snapshot() == Some(snapshot))?.in_trashcan(token, data.data_at)
+            self.all.iter().find(|one| one.id.snapshot() == id.stored_in())?.in_trashcan(token, data.data_at)
         });
         found.collect()
     }
@@ -86,8 +95,11 @@ impl Backups {
         let lost_by = self.all.iter().rfind(|one| one.at > last_good.at && self.shows_new_etcd(one)).map(|one| one.at);
         let had_data = volumes.filter(|volume| volume.state == VolumeState::Usable && volume.created <= last_good.at);
         let sources = had_data.map(|volume| BackupSource::Volume(volume.id.clone())).collect_vec();
-        let has_trashcan = |one: &Backup| sources.contains(&one.source) && !one.is_pending && Some(one.at) >= lost_by;
-        lost_by.is_some() && !sources.is_empty() && !self.all.iter().any(has_trashcan)
+        let is_later = |one: &&Backup| sources.contains(&one.source) && !one.is_pending && Some(one.at) >= lost_by;
+        let mut later = self.all.iter().filter(is_later);
+        // A snapshot may be damaged, or of a member that was cut off. If all are, another one wouldn't help.
+        let are_all_taken = later.clone().unique_by(|one| &one.source).count() == sources.len();
+        lost_by.is_some() && !are_all_taken && !later.any(|one| self.shows_new_etcd(one) || self.is_unread(one))
     }
 }
 
@@ -178,12 +190,14 @@ mod tests {
             ("k10+ k20e a15?", 0, true),
             ("k10+ k20e a30?", 0, false),
             ("k10+ a15e k20e", 0, false),
+            ("k10+ k20e a30x b30p", 0, true),
+            ("k10+ k20e a30x b30x", 0, false),
             ("k10+ k20x", 0, false),
             ("k05e k10+", 0, false),
             ("k10+ k20e", 15, false),
         ] {
-            let volume = Volume {
-                id: "a".into(),
+            let volumes = ["a", "b"].map(|id| Volume {
+                id: id.into(),
                 state: VolumeState::Usable,
                 created: at(created),
                 is_from_snapshot: false,
@@ -192,9 +206,9 @@ mod tests {
                 encryption: None,
                 attachment: None,
                 tags: Default::default(),
-            };
+            });
             let backups = backups(words);
-            assert_eq!(backups.lacks_snapshot_of_loss(last_good(&backups), [&volume].into_iter()), expected, "{words}");
+            assert_eq!(backups.lacks_snapshot_of_loss(last_good(&backups), volumes.iter()), expected, "{words}");
             assert!(!backups.lacks_snapshot_of_loss(last_good(&backups), [].into_iter()));
         }
     }
