@@ -35,9 +35,13 @@ demo playground picture: .venv/installed
 	@cargo build --locked
 	@PYTHONPATH=tests $(PYTHON) tools/demo/$@.py
 
+# The budget of calls to the emulated AWS. See tests/README.md.
+CALLS_MAX := 1200000
+
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'
 test: ## Before a commit: the usual case of every feature. While you edit: cargo test
+test-all: PYTEST_FLAGS := --calls-max $(CALLS_MAX)
 test-all: ## In CI: also the slow tests
 test test-all: .venv/installed .venv-sam/installed
 	cargo build --locked --all-targets

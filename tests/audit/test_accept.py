@@ -629,6 +629,8 @@ def test_records_expire_90_days_after_their_cluster_is_gone(aws):
 def test_a_refusal_that_lasts_reads_at_most_one_backup_an_hour(aws, stack, cluster, cause):
     protect_node(aws, cluster) if cause == "protected node" else empty_etcd(aws, cluster)
     cluster.back_up_by_kops(STORE)
+    # Otherwise the first snapshot after the loss is read too, for its trashcan.
+    cluster.back_up()
     assert ask(aws, cluster, "check")["restorable"] is False
     aws.calls.clear()
     stack.run(only=("restore",), hours=5)

@@ -20,8 +20,7 @@ import pytest
 
 from harness.fleet import Cluster
 from harness.images import put_on, replaced_image, with_other_uid
-from harness.invariants import invoke_offered
-from harness.restore_helpers import apply, plan, refusal
+from harness.restore_helpers import apply, plan_of_earlier_cluster
 from harness.stack import STORE, Stack, metric
 
 pytestmark = pytest.mark.slow
@@ -154,7 +153,7 @@ def of_cluster(aws, stack, cluster, directory):
         cluster.back_up_by_kops(STORE)
 
     def restore_earlier():
-        assert apply(aws, invoke_offered(aws, refusal(plan, aws, cluster).message))["stage"] == "done"
+        assert apply(aws, plan_of_earlier_cluster(aws, cluster))["stage"] == "done"
 
     everything = {"keys", "etcd", "volumes of main/a", "volumes of events/a"}
     yield Fault(

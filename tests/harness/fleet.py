@@ -83,7 +83,8 @@ class Cluster:
 
         It quarantines the new etcd while it copies a backup into it, and makes no backups meanwhile.
         """
-        aws, living, directory = self._aws, self._aws.living_etcds.get(self.name), Path(self._aws.images.name)
+        aws = self._aws
+        living, directory = aws.living_etcds.get(self.name), Path(aws.replaced_images.name)
         if living:
             living.settle()
         for member, image in images.items():

@@ -43,6 +43,15 @@ def restore_as_offered(aws, message):
     return aws.finish_restore(invoke_offered(aws, agreed)["cluster"])
 
 
+def plan_of_earlier_cluster(aws, cluster):
+    """Follows the refusal of a doubtful backup, which may ask for a backup and a new plan first."""
+    message = refusal(plan, aws, cluster).message
+    if "Take a backup first" in message:
+        invoke_offered(aws, message)
+        message = refusal(plan, aws, cluster).message
+    return invoke_offered(aws, message)
+
+
 def begin(aws, cluster, **options):
     """Makes a plan, and applies it in the background. Returns the invocation as soon as it writes a snapshot."""
     event = event_to_apply(plan(aws, cluster))

@@ -11,7 +11,7 @@ from harness.aws import SCHEDULED_EVENT
 from harness.images import damaged, protokube_image, put_on, replaced_image
 from harness.invariants import assert_runs_on, event_to_apply, invoke_offered, run_commands, volumes_of
 from harness.lambda_runtime import FunctionError
-from harness.restore_helpers import apply, operations, plan
+from harness.restore_helpers import apply, operations, plan, plan_of_earlier_cluster
 
 pytestmark = pytest.mark.usefixtures("restore_rules")
 
@@ -95,7 +95,8 @@ def test_backups_after_etcd_lost_its_data_are_refused(aws, source):
         aws.restore({"cluster": cluster.name})
     assert error.value.type == "BackupDoubtful"
     assert "CreateVolume" not in operations(aws)
-    answer = apply(aws, invoke_offered(aws, error.value.message))
+    assert ("Take a backup first" in error.value.message) == (source == "kops")
+    answer = apply(aws, plan_of_earlier_cluster(aws, cluster))
     assert (answer["stage"], answer["backup"]["id"]) == ("done", good)
 
     later = back_up()

@@ -86,7 +86,7 @@ def test_a_time_after_the_loss_gets_the_trashcan_and_later_damage_still_holds_th
 
     aws.advance(hours=5)
     cluster.back_up()
-    assert "damaged" not in plan(aws, cluster)["held_because"]
+    assert "held_because" not in plan(aws, cluster)
     file = cluster.file_in(STORE, f"backups/etcd/main/{cluster.back_up_by_kops(STORE)}/etcd.backup.gz")
     aws.boto("s3").put_object(**file, Body=b"damaged")
     assert "the newer backups are damaged" in plan(aws, cluster)["held_because"]
@@ -175,4 +175,4 @@ def test_stopped_nodes_hold_a_restore_until_their_volumes_have_a_snapshot(aws):
 
     assert "may have newer data than any backup" in plan(aws, cluster)["held_because"]
     assert aws.command("backup", cluster.name).returncode == 0
-    assert "may have newer data than any backup" not in plan(aws, cluster).get("held_because", "")
+    assert "held_because" not in plan(aws, cluster)

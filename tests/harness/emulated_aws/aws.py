@@ -170,6 +170,8 @@ class EmulatedAws:
 
         # The images of snapshots that functions write.
         self.images = tempfile.TemporaryDirectory(prefix="written-snapshots-")
+        # The images of volumes on which etcd-manager has replaced etcd.
+        self.replaced_images = tempfile.TemporaryDirectory(prefix="replaced-etcds-")
         self.snapshot_tokens: dict[str, tuple[Any, dict[str, Any]]] = {}
         self.volume_tokens: dict[str, tuple[Any, dict[str, Any]]] = {}
         self.deleting_volumes: dict[str, dict[str, Any]] = {}
