@@ -320,22 +320,20 @@ mod tests {
         }
     }
 
+    fn with_backup_of_kops(backups: &Backups, data: BackupMetadata) -> Backups {
+        let (mut backups, id) = (backups.clone(), BackupId::Kops("kops".into()));
+        backups.known.insert(id.clone(), Verification::Good(data));
+        backups.add(vec![Backup { id, at: NOW, source: BackupSource::StateStore, member: None, is_pending: false }]);
+        backups
+    }
+
     #[test]
     fn a_run_during_a_quarantine_is_only_a_loss_until_etcd_serves_again() {
         assert_eq!(step("qA qA", ""), "0-1:governance:90");
         assert_eq!(step("Hq Hq", ""), "nothing");
         let after_backup_of_kops = with_lockable("qA qA", "", |it| {
-            let (mut backups, id) = (it.backups.clone(), BackupId::Kops("kops".into()));
-            let data = BackupMetadata { data_at: NOW, ..backups.good().next().unwrap().1.clone() };
-            backups.known.insert(id.clone(), Verification::Good(data));
-            backups.add(vec![Backup {
-                id,
-                at: NOW,
-                source: BackupSource::StateStore,
-                member: None,
-                is_pending: false,
-            }]);
-            Lockable { backups: &backups, ..*it }.next_step()
+            let data = BackupMetadata { data_at: NOW, ..it.backups.good().next().unwrap().1.clone() };
+            Lockable { backups: &with_backup_of_kops(it.backups, data), ..*it }.next_step()
         });
         assert!(matches!(after_backup_of_kops, LockStep::DailyLock { snapshot, .. } if snapshot.as_str() == "0-1"));
     }
@@ -355,17 +353,8 @@ mod tests {
         }
         // Only kops has seen the new etcd.
         let by_kops = with_lockable("-A -A -A", "accepted kept", |it| {
-            let (mut backups, id) = (it.backups.clone(), BackupId::Snapshot("kops".into()));
             let data = BackupMetadata { kubernetes_id: Some("2".to_owned()), ..BackupMetadata::default() };
-            backups.known.insert(id.clone(), Verification::Good(data));
-            backups.add(vec![Backup {
-                id,
-                at: NOW,
-                source: BackupSource::StateStore,
-                member: None,
-                is_pending: false,
-            }]);
-            Lockable { backups: &backups, ..*it }.has_lock_for_outage(None)
+            Lockable { backups: &with_backup_of_kops(it.backups, data), ..*it }.has_lock_for_outage(None)
         });
         assert!(!by_kops);
     }
