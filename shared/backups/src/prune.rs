@@ -5,10 +5,10 @@ mod roots;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::{dlm, ec2};
-use etcd_backup_core::backup::{Backup, BackupError};
+use etcd_backup_core::backup::{Backup, BackupError, Replaced};
 use etcd_backup_core::cluster::tags::WRITTEN_FOR;
 use etcd_backup_core::cluster::{Snapshot, Volume};
 use etcd_backup_core::dlm::Policies;
@@ -21,7 +21,8 @@ use jiff::Timestamp;
 
 use self::decide::{Decision, Facts, decide};
 pub use self::decide::{Item, PruneReason, Refusal, Request, Resource};
-use crate::Catalog;
+pub use self::roots::Roots;
+use crate::{Catalog, trashcan};
 
 /// What may be left over of a cluster, and what keeps it.
 pub struct Leftovers {
@@ -69,6 +70,7 @@ impl Leftovers {
         chosen: Option<&Backup>,
     ) -> Result<Result<Vec<Item>, (Refusal, ClusterState)>, BackupError> {
         let health = catalog.health().await?;
+        let mut searched = BTreeMap::new();
         loop {
             let facts = Facts {
                 state: health.state().clone(),
@@ -81,9 +83,15 @@ impl Leftovers {
                 locks: &self.locks,
                 promised: &recorded.promised,
                 keys_written_at: keys_written_at(catalog),
+                searched: &searched,
             };
             match decide(request, &facts) {
                 Decision::Read(backup) => drop(catalog.metadata(&backup).await?),
+                Decision::Search { snapshot, last } => {
+                    let (ids, data) = ((snapshot.id.clone(), last.id.clone()), catalog.backups.metadata(&last));
+                    let replaced = Replaced::of_backup(&last, &data.cloned().unwrap_or_default());
+                    searched.insert(ids, trashcan::find(catalog, vec![snapshot], &replaced, None).await?.is_some());
+                }
                 Decision::Refuse(refusal) => return Ok(Err((refusal, facts.state))),
                 Decision::Prune(items) => return Ok(Ok(items)),
             }

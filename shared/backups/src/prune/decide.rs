@@ -10,7 +10,7 @@ use etcd_backup_core::cluster::tags::{DLM_POLICY, REPLACED_BY, RESTORE, RESTORE_
 use etcd_backup_core::cluster::{Snapshot, SnapshotState, Volume, by_member, has_etcd_tag};
 use etcd_backup_core::dlm::{LEFTOVERS_KEPT, Orphan, Policies};
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, SnapshotId, VolumeId};
+use etcd_backup_core::ids::{BackupId, ClusterName, SnapshotId, VolumeId};
 use etcd_backup_core::lock::Locks;
 use etcd_backup_core::state::ClusterState;
 use itertools::Itertools;
@@ -57,11 +57,15 @@ pub struct Facts<'a> {
     pub promised: &'a BTreeSet<SnapshotId>,
     /// See [`super::keys_written_at`].
     pub keys_written_at: Result<Option<Timestamp>, &'a AwsError>,
+    /// The answers to [`Decision::Search`].
+    pub searched: &'a BTreeMap<(BackupId, BackupId), bool>,
 }
 
 pub enum Decision {
     /// Read this backup, and then decide again.
     Read(Backup),
+    /// Find out whether this snapshot's trashcan has later changes than the last backup of an etcd. Then decide again.
+    Search { snapshot: Backup, last: Backup },
     /// Delete nothing.
     Refuse(Refusal),
     /// What happens to each snapshot and replaced volume, in the order of deletion.
@@ -189,6 +193,14 @@ pub fn decide(request: &Request, facts: &Facts) -> Decision {
     // The last backup of an earlier cluster may stay for another reason, such as its lock.
     for last in [&going, facts.backups].into_iter().flat_map(|backups| last_of_other_clusters(backups, present)) {
         keep(&mut items, PruneReason::OtherCluster, resource(&last).into_iter().chain(resources(roots.at(last.at))));
+        // Each later snapshot of a volume has the same trashcan.
+        for snapshot in going.all.iter().unique_by(|one| &one.source).filter(|one| one.at > last.at) {
+            match facts.searched.get(&(snapshot.id.clone(), last.id.clone())) {
+                None => return Decision::Search { snapshot: snapshot.clone(), last },
+                Some(true) => keep(&mut items, PruneReason::OtherCluster, resource(snapshot)),
+                Some(false) => {}
+            }
+        }
     }
     // A cluster that was deleted, created again and restored has its old data, but may have new keys.
     if let Ok(Some(at)) = facts.keys_written_at {

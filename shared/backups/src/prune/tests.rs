@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_dlm::types::{ArchiveRule, CreateRule, PolicyDetails, RetainRule, Schedule, Tag};
-use etcd_backup_core::backup::{Backup, BackupMetadata, Backups, Verification};
+use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, Backups, Verification};
 use etcd_backup_core::cluster::tags::{DLM_SCHEDULE, Tags};
 use etcd_backup_core::cluster::{Attachment, Cluster, Snapshot, SnapshotState, Volume, VolumeKind, VolumeState};
 use etcd_backup_core::dlm::{Policies, Policy, SCHEDULE_NAME};
@@ -38,6 +38,8 @@ struct World {
     keys_written_at: Result<Option<Timestamp>, AwsError>,
     /// What reading finds in each snapshot.
     contents: BTreeMap<String, Verification>,
+    /// The volume whose trashcan has the last changes of each earlier cluster.
+    with_trashcan: &'static str,
 }
 
 fn tags(text: &str) -> Tags {
@@ -88,6 +90,7 @@ impl World {
             locks: Locks::new(),
             keys_written_at: Ok(None),
             contents: BTreeMap::new(),
+            with_trashcan: "",
         };
         world.keeping(14).volume("live", 20, MEMBER).attach().snapshot("newest", "live", 0, DLM);
         world
@@ -209,9 +212,11 @@ impl World {
         let mut backups = Backups::default();
         backups.add(Backup::of_cluster(&Cluster::find(&"k8s".into(), &self.volumes, &self.snapshots), &[]));
         let chosen = backups.all.iter().find(|backup| Some(backup.id.to_string().as_str()) == self.chosen).cloned();
-        let mut next = chosen.clone();
-        for reads in 0..100 {
-            backups.known.extend(next.map(|backup| (backup.id.clone(), self.contents[&backup.id.to_string()].clone())));
+        let (mut next, mut searched, mut reads) = (chosen.clone(), BTreeMap::new(), 0);
+        for _ in 0..100 {
+            backups
+                .known
+                .extend(next.take().map(|backup| (backup.id.clone(), self.contents[&backup.id.to_string()].clone())));
             let facts = Facts {
                 state: self.state.clone(),
                 has_unfinished_restore: self.has_unfinished_restore,
@@ -223,9 +228,14 @@ impl World {
                 locks: &self.locks,
                 promised: &Default::default(),
                 keys_written_at: self.keys_written_at.as_ref().copied(),
+                searched: &searched,
             };
             match decide(&self.request, &facts) {
-                Decision::Read(backup) => next = Some(backup),
+                Decision::Read(backup) => (next, reads) = (Some(backup), reads + 1),
+                Decision::Search { snapshot, last } => {
+                    let is_found = snapshot.source == BackupSource::Volume(self.with_trashcan.into());
+                    searched.insert((snapshot.id, last.id), is_found);
+                }
                 decision => return (decision, reads),
             }
         }
@@ -245,7 +255,7 @@ impl World {
                 )
                 .join(" "),
             Decision::Refuse(refusal) => format!("{refusal:?}").split('(').next().unwrap().to_owned(),
-            Decision::Read(_) => unreachable!(),
+            Decision::Read(_) | Decision::Search { .. } => unreachable!(),
         }
     }
 }
@@ -332,6 +342,17 @@ fn the_keys_of_each_earlier_cluster_stay_beside_its_backup() {
         world.outcome(),
         "43 42:OtherCluster c:OtherCluster 39:Keys 30:OtherCluster b:OtherCluster 29 1:Retained"
     );
+}
+
+#[test]
+fn the_snapshot_with_the_trashcan_of_an_earlier_cluster_stays() {
+    fn emptied(world: &mut World) -> &mut World {
+        world.snapshot("b", "old", 32, DLM).having('B').snapshot("31", "old", 31, DLM).snapshot("30", "old", 30, DLM)
+    }
+    check(&[
+        (|it| emptied(it), "b:OtherCluster 31 30"),
+        (|it| emptied(it).set(|it| it.with_trashcan = "old"), "b:OtherCluster 31 30:OtherCluster"),
+    ]);
 }
 
 #[test]
