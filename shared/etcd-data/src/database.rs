@@ -8,9 +8,13 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::fs::File;
+use std::hash::BuildHasher;
 use std::io::{self, Seek, SeekFrom, Write};
+use std::num::NonZeroU64;
+use std::sync::LazyLock;
 
 use foldhash::fast::RandomState;
+use foldhash::quality;
 use prost::Message;
 use serde_json::Value;
 
@@ -24,7 +28,7 @@ use crate::protobuf::Fields;
 /// The memory that the list of live keys may take. That is enough for some 3 million keys.
 const KEYS_BYTES_MAX: usize = 512 << 20;
 /// What a key takes in that list, without its name.
-const BYTES_PER_KEY: usize = 110;
+const BYTES_PER_KEY: usize = 118;
 /// etcd recommends at most 7 members.
 const MEMBERS_MAX: usize = 15;
 /// etcd stores a member's name and URLs in some 200 bytes of JSON. Decoded JSON can take 100 times its size.
@@ -108,7 +112,19 @@ pub struct Position {
     pub revision: u64,
     pub(crate) offset: u64,
     pub(crate) bytes: usize,
+    /// A hash of the value, if it was listed by [`Database::index`].
+    pub(crate) digest: Option<NonZeroU64>,
 }
+
+impl Position {
+    /// Whether both are known to have the same value, also if they are in two databases. That saves reading them again.
+    pub fn has_value_of(&self, other: &Self) -> bool {
+        self.digest.is_some() && (self.bytes, self.digest) == (other.bytes, other.digest)
+    }
+}
+
+/// Its seed is random, so nobody can prepare two values with the same hash.
+static DIGESTS: LazyLock<quality::RandomState> = LazyLock::new(quality::RandomState::default);
 
 /// The keys that exist, in ascending order.
 pub type Keys = BTreeMap<Box<[u8]>, Position>;
@@ -223,7 +239,9 @@ impl Database {
     }
 
     fn positions(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<ByKey<Position>, ReadError> {
-        self.newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then_some(entry.position)))
+        let with_digest =
+            |entry: &Entry| Position { digest: NonZeroU64::new(DIGESTS.hash_one(entry.value)), ..entry.position };
+        self.newest(|entry| Ok((!entry.is_deletion && is_wanted(entry.key)).then(|| with_digest(entry))))
     }
 
     /// Passes each entry to `note`, the oldest first. Returns the note on the newest entry of each key, if it has one.
@@ -279,7 +297,7 @@ impl Database {
     pub(crate) fn for_each_live(&self, is_wanted: &dyn Fn(&[u8]) -> bool, visit: &mut Visit) -> Result<(), ReadError> {
         let live = self.index(is_wanted)?;
         self.for_each_change(&mut |entry| {
-            if live.get(entry.key) == Some(&entry.position) {
+            if live.get(entry.key).is_some_and(|position| position.offset == entry.position.offset) {
                 visit(entry)?;
             }
             Ok(())
@@ -417,6 +435,7 @@ fn decode_entry<'a>(element: &Element<'a>) -> Option<Entry<'a>> {
     }
     let within = entry.value.first().and_then(|one| message.element_offset(one));
     entry.position = Position {
+        digest: None,
         revision: be64(name, 0),
         offset: element.value_offset + within.unwrap_or(0) as u64,
         bytes: entry.value.len(),

@@ -6,7 +6,7 @@ use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::selection::Survey;
 use etcd_backup_kubernetes::undelete::is_being_deleted;
 use etcd_data::ReadError;
-use etcd_data::database::{Database, Position, in_file_order};
+use etcd_data::database::{Database, Position};
 use itertools::Itertools;
 use jiff::Timestamp;
 
@@ -114,12 +114,8 @@ impl Difference {
         let [before, after] = databases.map(|database| database.index(&is_wanted));
         let (before, after) = (before?, after?);
         let mut different = Vec::from_iter(before.iter().map(|(key, _)| key).filter(|key| after.get(key).is_none()));
-        for (key, position) in in_file_order(&after) {
-            match before.get(key) {
-                Some(old) if databases[0].value(old)? == databases[1].value(position)? => {}
-                _ => different.push(key),
-            }
-        }
+        let changed = after.iter().filter(|(key, new)| before.get(key).is_none_or(|old| !old.has_value_of(new)));
+        different.extend(changed.map(|(key, _)| key));
         let (mut begun, mut others) = (Vec::new(), Vec::new());
         for key in different.into_iter().sorted_unstable() {
             let positions = [&before, &after].map(|index| index.get(key).copied());

@@ -252,7 +252,7 @@ impl Replay {
             let bytes = put.value.len();
             self.log_values.get_mut().write_all(&put.value)?;
             self.log_values_bytes += bytes as u64;
-            version.value = Position { revision, offset, bytes };
+            version.value = Position { revision, offset, bytes, digest: None };
         }
         if !put.ignore_lease {
             version.lease = put.lease;
