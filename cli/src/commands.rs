@@ -94,7 +94,7 @@ pub enum Command {
     #[command(after_help = "The stack's journal has each day of each cluster for 400 days. With -o csv or -o json, \
         this shows each day.\n\nExample:\n  etcd-backup report --from 2026-10-01 --to 2026-12-31 -o csv")]
     Report(report::Arguments),
-    /// Say that a cluster was rebuilt or deleted on purpose
+    /// Say that a rebuild, a deletion or a loss was on purpose
     #[command(
         after_help = "A rebuilt cluster looks like an etcd that has lost its data, so the audit alerts until you accept \
         it. accept shows the change, and asks. It deletes no backup.\n\n\

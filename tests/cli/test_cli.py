@@ -211,10 +211,22 @@ def test_wrong_usage_ends_with_2(aws):
     assert not aws.calls
 
 
-def test_completions_are_a_valid_script(aws, shell):
+def test_the_shell_completes_an_option(aws, shell, tmp_path):
     script = run(aws, f"completions {shell}", environment={"AWS_REGION": None}).stdout
-    assert "--dry-run" in script
-    subprocess.run([shell, "-n"], input=script, text=True, check=True)
+    (tmp_path / "script").write_text(script)
+    asking = {
+        "bash": """source ./script
+            COMP_WORDS=(etcd-backup restore x --dr) COMP_CWORD=3
+            $(complete -p etcd-backup | grep -o '_[^ ]*') etcd-backup --dr x
+            echo "${COMPREPLY[@]}" """,
+        "zsh": r"""zmodload zsh/zpty
+            zpty inner zsh -f -i
+            zpty -w inner 'autoload compinit; compinit -u -D; source ./script; etcd-backup() { echo "got $* end$((1+1))" }'
+            zpty -w inner $'etcd-backup restore x --dr\t'
+            zpty -r inner line '*end2*'
+            echo ${line##*got }""",
+    }
+    assert "--dry-run" in subprocess.check_output([shell, "-c", asking[shell]], cwd=tmp_path, text=True, timeout=60)
 
 
 def test_it_is_no_error_if_nobody_reads_the_output(aws, cluster):

@@ -763,3 +763,37 @@ def test_after_four_accidents_all_comes_back_in_its_last_good_version(aws, k8s, 
     assert "exists again" in k8s.undelete("-n default --secrets")
     k8s.paste("kubectl replace")
     assert base64.b64decode(k8s.get("-n default secret key", "{.data.password}")) == b"old"
+
+
+def test_a_bad_upgrade_by_helm_is_undone_by_each_offered_command(k8s, tmp_path):
+    require("helm")
+    (tmp_path / "chart/templates").mkdir(parents=True)
+    (tmp_path / "chart/Chart.yaml").write_text("{apiVersion: v2, name: store, version: 1.0.0}")
+    labels = {"app": "web"}
+    pod = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "{{ .Values.tag }}"}]}}
+    web = new("apps/v1 Deployment", "web", "store", spec={"selector": {"matchLabels": labels}, "template": pod})
+    for object in web, new("v1 ConfigMap", "settings", "store", data={"tag": "{{ .Values.tag }}"}):
+        (tmp_path / f"chart/templates/{object['kind']}.yaml").write_text(json.dumps(object))
+
+    def upgrade(tag):
+        k8s.run(f"helm upgrade store {tmp_path}/chart -n store --install --create-namespace --set tag={tag}")
+        k8s.wait_for(f"kubectl -n store get replicasets -o wide | grep -w {tag}")
+        assert tags() == tag * 2
+
+    def tags():
+        return k8s.get("-n store deployment/web configmap/settings", "{.items[*]..image}{.items[*].data.tag}")
+
+    upgrade("good")
+    k8s.back_up()
+    said = k8s.undelete("deployment/web configmap/settings -n store")
+    first, *others = [line for line in said.splitlines() if re.match(" *(helm|etcd-backup|kubectl) ", line)]
+    assert first.strip() == "helm rollback store 1 --namespace store" and others
+    for number, command in enumerate([first, *others]):
+        upgrade(f"bad{number}")
+        is_diff = "kubectl diff" in command
+        k8s.run(command, status=int(is_diff))
+        assert is_diff or tags() == "goodgood"
+    k8s.run("""kubectl -n store patch configmap settings -p '{"data":{"tag":"by-hand"}}'""")
+    k8s.run(f"{first} --force-conflicts")
+    assert tags() == "goodgood"
+    upgrade("next")

@@ -66,7 +66,10 @@ pub fn run(Arguments { topic }: Arguments) -> Exit {
         None => markdown::render(&index(), |_| None),
         Some(name) => {
             let topic = topics().find(|topic| topic.name == name).map(|topic| (topic, topic.markdown.to_owned()));
-            let (topic, text) = topic.or_else(|| term(&name)).unwrap_or_else(|| wrong_usage(&unknown(&name)));
+            let (topic, text) = topic
+                .or_else(|| term(&name))
+                .or_else(|| abbreviation(&name))
+                .unwrap_or_else(|| wrong_usage(&unknown(&name)));
             markdown::render(&text, |link| Some(format!("etcd-backup explain {}", target(link, topic)?)))
         }
     };
@@ -80,11 +83,15 @@ fn pages() -> impl Iterator<Item = Topic> {
 
 /// The topics within a page.
 fn sections(page: &str) -> impl Iterator<Item = Topic> {
+    all_sections(page).filter(|section| !section.name.contains(' '))
+}
+
+fn all_sections(page: &str) -> impl Iterator<Item = Topic> {
     pages().filter(move |one| one.name == page).flat_map(|Topic { markdown, .. }| {
         markdown.match_indices("\n## ").filter_map(|(start, _)| {
             let markdown = markdown[start + 1..].split("\n## ").next()?;
             let name = markdown.lines().next()?.strip_prefix("## ")?;
-            (!name.contains(' ')).then_some(Topic { name, markdown })
+            Some(Topic { name, markdown })
         })
     })
 }
@@ -100,6 +107,12 @@ fn term(name: &str) -> Option<(Topic, String)> {
         glossary.markdown.lines().filter_map(|row| row.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "));
     let (term, meaning) = rows.skip(1).find(|(term, _)| letters(term) == letters(name))?;
     Some((glossary, format!("## {term}\n{meaning}\n\nFor all terms: `etcd-backup explain concepts`")))
+}
+
+/// The section of the concepts whose heading has an abbreviation such as RPO.
+fn abbreviation(name: &str) -> Option<(Topic, String)> {
+    let has_it = |section: &Topic| section.name.split(' ').any(|word| word == name.to_uppercase());
+    all_sections("concepts").find(has_it).map(|section| (section, section.markdown.to_owned()))
 }
 
 fn letters(name: &str) -> String {
@@ -186,6 +199,13 @@ mod tests {
         ] {
             let from = topics().find(|topic| topic.name == from).unwrap();
             assert_eq!(target(link, from), expected, "{link}");
+        }
+    }
+
+    #[test]
+    fn an_abbreviation_has_its_section() {
+        for (name, expected) in [("RPO", Some("RPO and RTO")), ("rto", Some("RPO and RTO")), ("and", None)] {
+            assert_eq!(abbreviation(name).map(|(topic, _)| topic.name), expected, "{name}");
         }
     }
 

@@ -94,11 +94,15 @@ fn as_csv(report: &Report) -> String {
         let lists =
             [day.restores.iter().join(" | "), day.incidents.iter().join(" | "), of_account.format(" | ").to_string()];
         let whose = [report.origin.account.clone(), report.origin.region.clone()];
-        let cells = chain!(FIELDS.map(cell), lists, whose, LATER_FIELDS.map(cell), [day.drills.iter().join(" | ")]);
+        let (drills, schedules) = (day.drills.iter().join(" | "), day.other_schedules.iter().join(" | "));
+        let last = [drills, cell("lost_kops_days"), cell("stopped"), schedules];
+        let cells = chain!(FIELDS.map(cell), lists, whose, LATER_FIELDS.map(cell), last);
         cells.map(|cell| without_formula(&cell)).collect_vec()
     };
     let others = ["restores", "incidents", "account_incidents", "account", "region"];
-    let heading = chain!(FIELDS, others, LATER_FIELDS, ["drills"]).map(str::to_owned).collect_vec();
+    let heading = chain!(FIELDS, others, LATER_FIELDS, ["drills", "lost_kops_days", "stopped", "other_schedules"])
+        .map(str::to_owned)
+        .collect_vec();
     let mut table = csv::Writer::from_writer(Vec::new());
     for row in chain!([heading], report.days.iter().map(row)) {
         table.write_record(row).expect("all rows have the same length, and memory takes any write");

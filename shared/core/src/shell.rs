@@ -9,8 +9,20 @@ use crate::format::is_control;
 use crate::ids::{ClusterName, InstanceId, VolumeId};
 
 /// The programs with which a [`ShellCommand`] may begin.
-const PROGRAMS: [&str; 11] =
-    ["aws", "echo", "etcd-backup", "eval", "journalctl", "jq", "kops", "kubectl", "printf", "sleep", "terraform"];
+const PROGRAMS: [&str; 12] = [
+    "aws",
+    "echo",
+    "etcd-backup",
+    "eval",
+    "helm",
+    "journalctl",
+    "jq",
+    "kops",
+    "kubectl",
+    "printf",
+    "sleep",
+    "terraform",
+];
 
 /// Whether a line of a message is a [`ShellCommand`]. A sentence may begin with a program, too, but has punctuation.
 ///

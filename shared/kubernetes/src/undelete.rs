@@ -4,6 +4,7 @@
 //! each one when it is printed.
 
 mod deleted;
+mod helm;
 mod old_definition;
 mod rules;
 #[cfg(test)]
@@ -17,6 +18,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 pub use self::deleted::{Deleted, Deletion, OtherVersion, is_being_deleted, watches};
+pub use self::helm::{HELM, Release};
 use self::old_definition::is_old_definition;
 pub use self::rules::{LeftOutReason, Volume, needs_service};
 use self::rules::{is_managed, is_recreated, is_written_by_the_cluster, items, order, text};
@@ -69,6 +71,7 @@ pub struct Offer<'a, P> {
     pub unknown_fields: usize,
     /// The programs that have applied it on the server's side. Their names may have control codes.
     pub applied_by: Vec<String>,
+    pub release: Option<Box<Release>>,
     /// Why it is only offered because it is named, or how it is converted.
     pub remark: Option<String>,
 }
@@ -99,9 +102,10 @@ pub fn needs(selection: &Selection, key: &[u8]) -> bool {
     is_referred_to(key) || Key::parse(key).is_some_and(|key| key.group.is_some() || selection.may_match(&key))
 }
 
-/// Whether objects may refer to this key: it is that of a namespace, a volume, a definition or a Service.
+/// Whether objects may refer to this key: it is that of a namespace, a volume, a definition, a Service or a release.
 pub fn is_referred_to(key: &[u8]) -> bool {
     [NAMESPACES, VOLUMES, DEFINITIONS, SERVICES].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+        || helm::is_revision(key)
 }
 
 pub fn namespace_key(name: &str) -> Vec<u8> {
@@ -130,7 +134,15 @@ pub fn select<'a, P, E>(
     is_deleted: &dyn Fn(&P) -> bool,
 ) -> Result<Found<'a, P>, E> {
     let definition = (String::new(), Value::Null);
-    let mut related = Related { positions, others, read, is_deleted, volumes: BTreeMap::new(), definition };
+    let mut related = Related {
+        positions,
+        others,
+        read,
+        is_deleted,
+        volumes: BTreeMap::new(),
+        releases: BTreeMap::new(),
+        definition,
+    };
     let mut found = Found {
         offers: Vec::new(),
         later: Vec::new(),
@@ -197,6 +209,7 @@ impl<'a, P> Found<'a, P> {
         }
         let volume = related.volume(&key, json, position)?;
         self.disks_to_save.extend(volume.clone().filter(Volume::can_be_saved).map(|volume| (key, volume)));
+        let release = related.release(json)?;
         let definition = related.definition(&key)?;
         let reasons = rules::reasons_to_leave_out(&key, json, definition, with_secrets);
         let (advice, obstacles): (Vec<_>, _) = reasons.into_iter().partition(|one| is_named && one.is_only_advice());
@@ -214,6 +227,7 @@ impl<'a, P> Found<'a, P> {
                 remark: converted.or(advice.first().map(LeftOutReason::to_string)),
                 unknown_fields: object.unknown_fields,
                 applied_by: applied_by(json),
+                release: release.map(Box::new),
             }),
         }
         Ok(())
@@ -241,6 +255,8 @@ struct Related<'a, P, E> {
     read: &'a dyn Fn(&P) -> Result<Vec<u8>, E>,
     is_deleted: &'a dyn Fn(&P) -> bool,
     volumes: BTreeMap<String, Option<Volume>>,
+    /// By the beginning of the keys of their revisions.
+    releases: BTreeMap<String, Release>,
     /// The last definition, with its name. The keys of its objects follow each other.
     definition: (String, Value),
 }
@@ -287,6 +303,27 @@ impl<'a, P, E> Related<'a, P, E> {
                 && volume.bound_to.as_deref() == Some(text(&claim["metadata"]["uid"]));
         }
         Ok(volume)
+    }
+
+    /// The Helm release that an object belongs to.
+    fn release(&mut self, object: &Value) -> Result<Option<Release>, E> {
+        let Some(mut release) = Release::of(object) else { return Ok(None) };
+        let prefix = release.key_prefix();
+        if !self.releases.contains_key(&prefix) {
+            let revisions = |all: &'a BTreeMap<Box<[u8]>, P>| {
+                let later = all.range(Box::<[u8]>::from(prefix.as_bytes())..);
+                let own = later.map_while(|(key, position)| Some((key.strip_prefix(prefix.as_bytes())?, position)));
+                own.filter_map(|(rest, position)| Some((str::from_utf8(rest).ok()?.parse::<u32>().ok()?, position)))
+                    .collect_vec()
+            };
+            release.is_left = !revisions(self.others).is_empty();
+            for (revision, position) in revisions(self.positions) {
+                let is_deployed = helm::is_deployed(&(self.read)(position)?);
+                release.deployed = release.deployed.max(is_deployed.then_some(revision));
+            }
+            self.releases.insert(prefix.clone(), release);
+        }
+        Ok(self.releases.get(&prefix).cloned())
     }
 
     /// The definition of a custom resource.

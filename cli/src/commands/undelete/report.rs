@@ -10,7 +10,7 @@ use etcd_backup_kubernetes::key::Key;
 use etcd_backup_kubernetes::object::{Unreadable, missing_fields_note};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_kubernetes::undelete::{
-    Found, LeftOutReason, Offer, definition_key, is_name, namespace_key, needs_service, resource,
+    Found, HELM, LeftOutReason, Offer, definition_key, is_name, namespace_key, needs_service, resource,
 };
 use itertools::Itertools;
 
@@ -55,10 +55,12 @@ impl Report<'_> {
         let create = is_on_terminal && !self.found.offers.is_empty();
         let create = create.then(|| self.create(self.arguments.which.words()));
         let special = [self.apply(), self.definitions(), self.volumes(), self.overwritten()];
-        let has_special = special.iter().any(|lines| !lines.is_empty());
+        let releases = self.releases();
+        let has_special = special.iter().chain([&releases]).any(|lines| !lines.is_empty());
         let topic = has_special.then(|| vec![Advice::default().topic("undo-a-deletion").to_string()]);
         let parts = [
             [self.offered(), self.restores(), self.left_to_kubernetes(), self.in_the_way(), self.left_out()].concat(),
+            releases,
             self.not_yet_deleted(),
             self.begin_earlier(),
             self.other_versions(),
@@ -182,15 +184,41 @@ impl Report<'_> {
         self.objects.at_end(key).map_or(self.selection.has_kinds(), |at_end| at_end != AtEnd::Exists)
     }
 
+    /// Only Helm brings back all objects of a release, together with its own record of them.
+    fn releases(&self) -> Vec<String> {
+        let is_span = self.objects.deletions().is_some();
+        let offers = self.offers().filter(|offer| offer.release.as_ref().is_some_and(|one| one.is_left || !is_span));
+        let releases = BTreeSet::from_iter(offers.clone().filter_map(|offer| offer.release.as_deref()));
+        let commands = releases.iter().take(NAMES_MAX).map(|release| {
+            match release.deployed.filter(|_| !is_span) {
+                Some(revision) => ShellCommand::new("helm rollback").arg(&release.name).arg(revision),
+                None => ShellCommand::new("helm history").arg(&release.name),
+            }
+            .option("--namespace", &release.namespace)
+        });
+        let objects = short_list(offers.clone().map(|offer| self.kind_and_name(&offer.key, &offer.kind)), NAMES_MAX);
+        let has_claim = offers.clone().any(|offer| offer.kind == "PersistentVolumeClaim");
+        let what = [
+            &*format!("These objects belong to a Helm release: {objects}."),
+            if has_claim {
+                "First create each deleted claim with kubectl, or Helm gives it an empty disk."
+            } else {
+                ""
+            },
+            "If the release still exists, use helm rollback with the revision from before the mistake. If Helm reports a \
+             conflict with a change by hand, add --force-conflicts:",
+        ];
+        under(&what.iter().filter(|part| !part.is_empty()).join(" "), commands)
+    }
+
     /// `kubectl create` would own all fields, so that the next deployment by that program has conflicts.
     fn apply(&self) -> Vec<String> {
         let Ok(manager) = self.offers().flat_map(|offer| &offer.applied_by).all_equal_value() else {
             return Vec::new();
         };
-        let apply = ShellCommand::new("kubectl apply --server-side --field-manager=").joined(manager).words("-f -");
         let what = "Objects were applied on the server's side. If you create them, the next deployment has conflicts. \
                     This avoids that:";
-        under(what, [self.with_labels(self.arguments.which.words()).pipe(apply)])
+        under(what, [self.with_labels(self.arguments.which.words()).pipe(apply_as(manager))])
     }
 
     /// The API server only accepts custom resources some time after their definition, so they need a second command.
@@ -245,15 +273,21 @@ impl Report<'_> {
 
     /// The commands for objects that exist.
     fn overwritten(&self) -> Vec<String> {
-        let verbs = ["| kubectl diff -f -", "| kubectl replace -f -"];
+        // After `kubectl replace`, the next upgrade by Helm 4 would have conflicts.
+        let commands = |objects: Vec<String>, is_of_helm: bool| {
+            let replace = ShellCommand::new("kubectl replace -f -");
+            let put_back = if is_of_helm { apply_as(HELM).words("--force-conflicts") } else { replace };
+            [ShellCommand::new("kubectl diff -f -"), put_back].map(|verb| self.with_labels(objects.clone()).pipe(verb))
+        };
+        let is_of_helm = |offer: &Offer<Place>| offer.applied_by.iter().any(|manager| manager == HELM);
         if self.objects.deletions().is_some() {
             let listed = self.listed();
             let existing: HashSet<_> =
                 listed.iter().filter(|one| one.at_end == AtEnd::Exists).map(|one| one.key).collect();
             let offers = self.offers().filter(|one| existing.contains(&one.key) && is_replaceable(one));
-            let objects = Vec::from_iter(names(offers.map(|one| format!("{}/{}", resource(&one.key), one.key.name))));
-            let commands =
-                (!objects.is_empty()).then(|| verbs.map(|verb| self.with_labels(objects.clone()).words(verb)));
+            let objects =
+                Vec::from_iter(names(offers.clone().map(|one| format!("{}/{}", resource(&one.key), one.key.name))));
+            let commands = (!objects.is_empty()).then(|| commands(objects, offers.clone().any(is_of_helm)));
             let what = "Some objects exist again. To compare them with their deleted versions, and to put \
                 those versions back:";
             return under(what, commands.into_iter().flatten());
@@ -262,13 +296,16 @@ impl Report<'_> {
         let objects = match offers.clone().count() {
             0 => return Vec::new(),
             count if count == self.found.offers.len() => self.arguments.which.words(),
-            _ => self.naming(offers),
+            _ => self.naming(offers.clone()),
         };
-        under(
-            "To compare and replace objects that were overwritten, name only those. They lose their owners, and all \
-             that was added since:",
-            verbs.map(|verb| self.with_labels(objects.clone()).words(verb)),
-        )
+        let is_of_helm = offers.clone().any(is_of_helm);
+        let effect = if is_of_helm {
+            "They keep the fields that others have added"
+        } else {
+            "They lose their owners, and all that was added"
+        };
+        let what = format!("To compare and replace objects that were overwritten, name only those. {effect} since:");
+        under(&what, commands(objects, is_of_helm))
     }
 
     /// The arguments for some of these objects. They only have names if the person has given names.
@@ -353,6 +390,10 @@ impl Report<'_> {
             _ => key.name.to_owned(),
         }
     }
+}
+
+fn apply_as(manager: &str) -> ShellCommand {
+    ShellCommand::new("kubectl apply --server-side --field-manager=").joined(manager).words("-f -")
 }
 
 /// A PersistentVolume that is replaced loses its claim, and a bound claim can't be changed.

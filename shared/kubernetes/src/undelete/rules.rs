@@ -268,9 +268,14 @@ pub(super) fn remove_old_identity(key: &Key, object: &mut Value, volume: Option<
         "ownerReferences",
         "managedFields",
     ];
+    let is_applied = !super::applied_by(object).is_empty();
     remove(object, "/metadata", &identity);
     match text(&object["kind"]) {
         _ if key.group.is_some() => {}
+        // Its controller owns this annotation, so that applying it in the same way would have a conflict.
+        "Deployment" if is_applied => {
+            remove_labels_and_annotations(object, "/metadata", &["deployment.kubernetes.io/revision"])
+        }
         "Pod" => remove(object, "/spec", &["nodeName", "ephemeralContainers"]),
         "PersistentVolumeClaim" => {
             let bound = [
