@@ -158,6 +158,7 @@ def test_it_deletes_the_orphans_that_the_audit_counts(aws, cluster, gone):
     aws.plan_and_converge()
     assert "prune" not in aws.invoke("audit", {})["text"] and prune(aws, "--yes")["delete"] == []
     aws.advance(days=15)
+    cluster.back_up_by_kops(STORE)
     ask(aws, cluster, "check")
     audit = aws.invoke("audit", {})
     assert "etcd-backup prune" in audit["text"]
@@ -224,6 +225,7 @@ def test_it_deletes_what_was_locked_when_the_retention_was_lowered(aws, cluster)
     aws.advance(days=2)
     assert {"id": locked, "reason": "locked"} in prune(aws, "--yes")["keep"]
     aws.advance(days=2)
+    cluster.back_up_by_kops(STORE)
     assert "etcd-backup prune" in aws.command("audit").stdout
     assert prune(aws, "--yes")["deleted"] == [locked] and len(snapshots_of(aws, volume)) == 2
 

@@ -189,6 +189,32 @@ class Rebuilds:
     def sync_keys(self):
         self.aws.boto("s3").put_object(**self.cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml"), Body="1")
 
+    def rotate_keys(self):
+        """The running node keeps the old keys, however long it runs."""
+        key = self.cluster.file_in(STORE, "pki/private/kubernetes-ca/keyset.yaml")
+        self.aws.boto("s3").put_object(**key, Body=str(self.aws.now))
+        self.expect_old_keys_to_stay()
+
+    def remove_encryption_config(self):
+        self.cluster.write_spec(STORE, more={"encryptionConfig": True})
+        self.wait()
+        self.delete([None], by_prune=0)
+        self.cluster.write_spec(STORE)
+        self.aws.boto("s3").delete_object(**self.cluster.file_in(STORE, "secrets/encryptionconfig"))
+        self.expect_old_keys_to_stay()
+
+    def expect_old_keys_to_stay(self):
+        aws = self.aws
+        devices = aws.ec2.get_instance(self.cluster.control_plane_nodes[0]).block_device_mapping.values()
+        disks = {device.volume_id for device in devices} - {*self.cluster.volumes.values()}
+        aws.advance(minutes=15)
+        self.delete([None], by_prune=0)
+        aws.advance(days=4)
+        self.roll()
+        aws.advance(days=4)
+        self.delete([None], by_prune=0)
+        assert disks <= {one.volume_id for one in aws.ec2.snapshots.values()}
+
     def lock_a_backup(self):
         if of_dlm := snapshots_of_dlm(self.aws):
             chosen = self.random.choice(of_dlm).id
@@ -201,11 +227,11 @@ class Rebuilds:
         needed = {bisect(self.made_at, one.start_time) - 1 for one in of_etcd}
         return {getattr(one, "keys", None) for one in snapshots}, needed
 
-    def delete(self, faults):
+    def delete(self, faults, by_prune=0.3):
         """The daily run, or `prune`, while one of these calls fails."""
         aws, (had, _) = self.aws, self.keys()
         fault = (call := self.random.choice(faults)) and aws.fail(*call, nth=self.random.choice([1, 1, 3]), count=10**6)
-        if self.random.random() < 0.7:
+        if self.random.random() >= by_prune:
             aws.invoke("restore", SCHEDULED_EVENT)
         else:
             aws.command("prune", self.cluster.name, "--yes", "--state", STORE, "--older-than=0s")
@@ -222,11 +248,13 @@ FAULTS = [("s3", "ListObjectsV2"), ("s3", "GetObject"), ("ec2", "DeleteSnapshot"
 def test_the_last_keys_of_a_backup_are_never_deleted(aws, seed):
     life = Rebuilds(aws, seed)
     actions = [life.wait, life.roll, life.rebuild, life.fail_to_boot, life.sync_keys, life.lock_a_backup]
+    actions += [life.rotate_keys, life.remove_encryption_config]
     for action in [life.rebuild, *life.random.choices(actions, k=6), life.roll]:
         print(aws.now, action.__name__)
         action()
         life.delete([None, None, None, *FAULTS, ("ebs", "ListSnapshotBlocks"), ("dynamodb", "GetItem")])
-    # The clean-up leaves the snapshots from before the last new keys.
+    # The clean-up leaves the snapshots from before the last new keys, and one of the first node after them.
+    life.roll()
     life.roll()
     aws.advance(days=5)
     life.delete([None])

@@ -48,4 +48,11 @@ class KopsBackups:
         for period, days in (("%F %H", 7), ("%F", retention_days)):
             young = (at for at in times if self.aws.now - at < timedelta(days=days))
             kept |= {*{f"{at:{period}}": at for at in sorted(young, reverse=True)}.values()}
-        self.delete(lambda at: at not in kept)
+        # etcd-manager deletes all versions, and leaves no delete marker.
+        folder = self.cluster.file_in(self.store, "backups/etcd/main/20")
+        going = {file["Key"] for at, file in self.files() if at not in kept}
+        pages = self.s3.get_paginator("list_object_versions").paginate(Bucket=folder["Bucket"], Prefix=folder["Key"])
+        for page in [*pages] if going else []:
+            for one in page.get("Versions", []) + page.get("DeleteMarkers", []):
+                if one["Key"] in going:
+                    self.s3.delete_object(Bucket=folder["Bucket"], Key=one["Key"], VersionId=one["VersionId"])

@@ -216,7 +216,8 @@ def test_old_backups_are_found(aws, cluster):
     for file in store.read():
         if file.endswith(("_etcd_backup.meta", "etcd.backup.gz")):
             store.lose(file.removeprefix(store.folder))
-    store.write("2026-11-23T06:00:12Z-000042/_etcd_backup.meta")
+    for file in ("_etcd_backup.meta", "etcd.backup.gz"):
+        store.write(f"2026-11-23T06:00:12Z-000042/{file}")
     text = aws.invoke("audit", {}, settings=SETTINGS)["text"]
     assert "backups_stopped" in text and "The newest is from 2026-11-23 06:00 UTC" in text
     log = 'kubectl() { echo "GRPC server listening"; echo "$@: backup failed"; }'

@@ -197,9 +197,10 @@ def test_backups_from_the_future_only_hold_if_this_clock_is_behind(aws, ahead):
         aws.ec2.snapshots[cluster.back_up()["main/a"]].start_time = later
     else:
         file = cluster.file_in(STORE, f"backups/etcd/main/{later:%FT%TZ}-000043/_etcd_backup.meta")
-        aws.boto("s3").put_object(**file, Body="{}")
-        if ahead == "kops":
-            s3_backends[aws.account]["aws"].buckets[file["Bucket"]].keys[file["Key"]].last_modified = later
+        for key in file["Key"], file["Key"].replace("_etcd_backup.meta", "etcd.backup.gz"):
+            aws.boto("s3").put_object(Bucket=file["Bucket"], Key=key, Body="{}")
+            if ahead == "kops":
+                s3_backends[aws.account]["aws"].buckets[file["Bucket"]].keys[key].last_modified = later
     cluster.lose_volumes()
     assert "clock" not in plan(aws, cluster, backup=named).get("held_because", "")
     if ahead == "node":

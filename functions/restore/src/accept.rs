@@ -1,6 +1,8 @@
-//! The action `accept`: a person says that a cluster was rebuilt or deleted, or has lost a keyset, on purpose.
+//! The action `accept`: a person says that a cluster was rebuilt or deleted, or has lost a keyset or backups, on purpose.
 //!
-//! It only writes the record of the accepted cluster, or that of the keysets. It deletes no backup, and ends no lock.
+//! It only writes records. It deletes no backup, and ends no lock.
+
+mod days;
 
 use etcd_backup_aws::sns::{Alert, Matter, MessageType};
 use etcd_backup_aws::{dlm, locks};
@@ -18,7 +20,7 @@ use etcd_backup_core::response::{AcceptOutcome, Acceptance};
 use etcd_backup_core::restore::{Keysets, Problem};
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::ClusterState;
-use etcd_backup_core::state_store::MissingKeysets;
+use etcd_backup_core::state_store::{AcceptedDays, KopsDays, LostDays, MissingKeysets};
 use etcd_backup_records::Outbox;
 use itertools::Itertools;
 use jiff::Timestamp;
@@ -27,10 +29,15 @@ use crate::context::Context;
 use crate::{keysets, plan};
 
 /// What a person can accept.
+#[derive(Default)]
 struct Change {
     /// The record that accepts a deletion, or other data.
     cluster: Option<Accepted>,
+    /// Whether that is a deletion or another Kubernetes cluster, whose earlier backups nobody needs to keep.
+    is_rebuild: bool,
     keysets: Option<MissingKeysets>,
+    /// With the audit's ledger as it is stored.
+    days: Option<(LostDays, KopsDays)>,
     /// Identifies what was shown. A newer backup of the same Kubernetes cluster has the same fingerprint.
     fingerprint: String,
     /// What it is, after "has accepted".
@@ -78,8 +85,18 @@ pub async fn run(context: Context<'_>, event: &Event) -> Result<Acceptance, Prob
             return Err(outdated());
         }
     }
+    if change.is_rebuild {
+        let accept = |stored| AcceptedDays { rebuilt_at: Some(Timestamp::now()), ..stored };
+        context.with_retry(|| context.records.change_accepted_days(cluster, accept)).await?;
+    }
+    if let Some((shown, ledger)) = &change.days {
+        let accept = |stored: AcceptedDays| stored.accepting(shown, ledger, Timestamp::now());
+        context.with_retry(|| context.records.change_accepted_days(cluster, accept)).await?;
+    }
     if let Some(missing) = &change.keysets {
-        let accept = |stored: Keysets| stored.accepting(missing, Timestamp::now());
+        let (restores, accepted) = context.with_retry(|| context.records.restores_and_accepted(cluster)).await?;
+        let accept =
+            |stored: Keysets| stored.still_expected(&restores, accepted.as_ref()).accepting(missing, Timestamp::now());
         context.with_retry(|| context.records.change_keysets(cluster, accept)).await?;
     }
     tracing::info!(reported_caller = context.caller_arn, fingerprint = change.fingerprint, "change accepted");
@@ -144,7 +161,9 @@ async fn find_change(context: Context<'_>, cluster: &ClusterName) -> Result<Opti
             let missing = expected.missing(&catalog.state_store.keys).and_then(MissingKeysets::acceptable);
             Ok(match (other_data(context, &mut catalog).await?, missing) {
                 (Some(change), Some(missing)) => Some(with_new_keys(change, missing)),
-                (change, missing) => change.or(missing.map(|missing| loss_of(cluster, missing))),
+                (Some(change), None) => Some(change),
+                (None, Some(missing)) => Some(loss_of(cluster, missing)),
+                (None, None) => days::find(context, &catalog).await?,
             })
         }
     }
@@ -163,8 +182,8 @@ fn loss_of(cluster: &ClusterName, missing: MissingKeysets) -> Change {
              still needs an old key, new control-plane nodes won't work.",
             missing.what()
         ),
-        cluster: None,
         keysets: Some(missing),
+        ..Change::default()
     }
 }
 
@@ -201,13 +220,14 @@ fn deletion_of(
     };
     Some(Change {
         cluster: Some(Accepted::deletion(Timestamp::now())),
-        keysets: None,
+        is_rebuild: true,
         fingerprint: format!("deleted after {}", last.map(|backup| backup.at).or(checked_at).unwrap_or_default()),
         title: format!("the deletion of {cluster}"),
         summary: format!(
             "{cluster} was deleted. {backup}\n\nAccepting means that the audit no longer reports the cluster as \
              missing, and that a new cluster with its name starts afresh."
         ),
+        ..Change::default()
     })
 }
 
@@ -289,7 +309,8 @@ async fn other_data(context: Context<'_>, catalog: &mut Catalog<'_>) -> Result<O
     let title = format!("the new data of {cluster} ({})", data.contents(newest.at));
     let fingerprint =
         data.kubernetes_id.clone().unwrap_or(data.member_ids.iter().chain(&data.installed_at_revision).join(","));
-    Ok(Some(Change { cluster: Some(accepted.replacing(before)), keysets: None, fingerprint, title, summary }))
+    let (cluster, is_rebuild) = (Some(accepted.replacing(before)), doubtful.is_some());
+    Ok(Some(Change { cluster, is_rebuild, fingerprint, title, summary, ..Change::default() }))
 }
 
 /// When the cluster got new volumes or a new etcd, if that was after the accepted cluster was last seen.

@@ -90,7 +90,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
         }
         text => format!(
             "The backups of {cluster}, newest first:\n{}\n{}{}\nTo see what a restore would do:\n{}{}",
-            lines(backups, &locks, event.all),
+            lines(backups, &catalog, &locks, event.all),
             reach(&catalog),
             gaps('\n'),
             plan.command(context.shell),
@@ -115,7 +115,7 @@ pub async fn list(context: Context<'_>, event: &Event) -> Result<BackupList<List
             of_members.map(|(one, data)| (one.id.clone(), data.clone())).collect(),
         ))),
     };
-    let backups = newest.map(|backup| listed(backup, backups, &locks)).collect();
+    let backups = newest.map(|backup| listed(backup, backups, &catalog, &locks)).collect();
     Ok(BackupList { action: Action::List, cluster: cluster.clone(), backups, records, text })
 }
 
@@ -129,7 +129,7 @@ fn reach(catalog: &Catalog) -> String {
     age.map_or_default(|age| format!("\n{}\n", chain!([format!("The oldest is {age} old.")], kept).join(" ")))
 }
 
-fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {
+fn listed(backup: &Backup, backups: &Backups, catalog: &Catalog, locks: &Locks) -> ListedBackup {
     let (good, contents) = match backups.known.get(&backup.id) {
         Some(Verification::Good(metadata)) => {
             let mut contents = metadata.contents(backup.at);
@@ -148,7 +148,12 @@ fn listed(backup: &Backup, backups: &Backups, locks: &Locks) -> ListedBackup {
         pending: backup.is_pending,
         contents,
         locked_until: locked_until(backup, locks),
+        archived: is_archived(backup, catalog),
     }
+}
+
+fn is_archived(backup: &Backup, catalog: &Catalog) -> bool {
+    !catalog.state_store.archived_files(&backup.id).is_empty()
 }
 
 fn locked_until(backup: &Backup, locks: &Locks) -> Option<Timestamp> {
@@ -156,7 +161,7 @@ fn locked_until(backup: &Backup, locks: &Locks) -> Option<Timestamp> {
 }
 
 /// The table, and how to see what it leaves out. Only the reason why a backup is bad can be longer than 80 columns.
-fn lines(backups: &Backups, locks: &Locks, all: bool) -> String {
+fn lines(backups: &Backups, catalog: &Catalog, locks: &Locks, all: bool) -> String {
     let runs = taken_together(backups);
     let row = |time: &str, kind: &str, id: &str, note: &str| {
         format!("\n  {time:16}  {kind:4}  {id:27}  {note}").trim_end().to_owned()
@@ -173,7 +178,8 @@ fn lines(backups: &Backups, locks: &Locks, all: bool) -> String {
         let mut others = if run.len() > named.len() { format!(" +{}", run.len() - named.len()) } else { String::new() };
         for backup in named {
             let mut id = format!("{}{}", backup.id, mem::take(&mut others));
-            for note in notes(backup, backups, locks).into_iter().pad_using(1, |_| String::new()) {
+            let archived = is_archived(backup, catalog).then(|| "archived".to_owned());
+            for note in chain!(archived, notes(backup, backups, locks)).pad_using(1, |_| String::new()) {
                 text += &row(&mem::take(&mut time), mem::take(&mut kind), &mem::take(&mut id), &note);
             }
         }

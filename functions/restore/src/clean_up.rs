@@ -9,6 +9,8 @@ use etcd_backup_aws::ec2;
 use etcd_backup_backups::prune::{self, Leftovers, Recorded, Refusal, Request, Resource};
 use etcd_backup_backups::{Catalog, select};
 use etcd_backup_core::backup::BackupError;
+use etcd_backup_core::cluster::Cluster;
+use etcd_backup_core::dlm::clean_up::CleanUp;
 use etcd_backup_core::error::AwsError;
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::ids::ClusterName;
@@ -66,7 +68,9 @@ pub async fn root_snapshots(
         return Err(error.into());
     }
     let (leftovers, now) = (Leftovers::read(&catalog, locks.all(context.aws).await?).await?, Timestamp::now());
-    let expired = decide::expired(&leftovers, cluster, &catalog.volumes, context.settings, now);
+    let clean_up =
+        CleanUp::new(cluster, &Cluster::find(cluster, &catalog.volumes, []), &leftovers.policies, context.settings);
+    let expired = decide::expired(&leftovers, &clean_up, now);
     if expired.is_empty() {
         return Ok(());
     }
@@ -74,8 +78,8 @@ pub async fn root_snapshots(
     let (restores, ledger, stored) =
         tokio::try_join!(records.restores(cluster), records.ledger(cluster), records.keysets(cluster))?;
     prune::keys_written_at(&catalog).map_err(AwsError::clone)?;
-    let expired =
-        decide::with_present_keys(expired, &catalog.state_store, &keysets::expected(stored, &restores, &catalog))?;
+    let (store, expected) = (&catalog.state_store, keysets::expected(stored, &restores, &catalog));
+    let expired = decide::with_present_keys(expired, &leftovers, &clean_up, store, &expected, now)?;
     if expired.is_empty() {
         return Ok(());
     }

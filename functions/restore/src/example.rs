@@ -10,7 +10,7 @@ use etcd_backup_core::cluster::{
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::restore::{DataToWrite, Drift};
 use etcd_backup_core::settings::Settings;
-use etcd_backup_core::state_store::{BACKUP, BackupStore, CREATED, S3Prefix, SPEC, Spec};
+use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, BackupStore, CREATED, S3Prefix, SPEC, Spec};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -97,9 +97,9 @@ pub fn attached_to(instance: &str) -> Option<Attachment> {
     })
 }
 
-/// The file that shows that kops has made a backup at this time.
-pub fn kops_backup(at: &str) -> String {
-    format!("{}-000001{BACKUP}", time(at))
+/// The files of a backup that kops has made at this time.
+pub fn kops_backup(at: &str) -> [String; 2] {
+    [BACKUP, BACKUP_DATA].map(|file| format!("{}-000001{file}", time(at)))
 }
 
 /// A cluster with these etcd clusters.
@@ -133,11 +133,12 @@ pub fn cluster(etcd_clusters: &[&str]) -> Inventory {
     store.spec = Some(spec(etcd_clusters, &MEMBERS));
     store.backup_stores.extend(etcd_clusters.iter().map(|etcd| BackupStore {
         future_written_at: None,
+        archived: Default::default(),
         is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: (*etcd).into(),
         location: location.join(etcd),
-        files: [CREATED.into(), SPEC.into(), kops_backup("05:45")].into(),
+        files: [[CREATED.into(), SPEC.into()], kops_backup("05:45")].into_iter().flatten().collect(),
         created_at: None,
         backup_interval: None,
         expirations: BTreeMap::new(),

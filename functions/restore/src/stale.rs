@@ -55,7 +55,7 @@ fn has_got_snapshot(check: &Check, backups: &Backups) -> bool {
         && backups.all.iter().any(|one| one.id.snapshot().is_some() && one.at > check.began_at)
 }
 
-/// Whether a refusal for the backups may have ended, although the newest backup doesn't show that.
+/// Whether a hold, or a refusal for the backups, may have ended, although the newest backup doesn't show that.
 fn may_be_solved(check: &Check, backups: &Backups, now: Timestamp) -> bool {
     now >= check.began_at + REPEATED_AFTER
         && match &check.outcome {
@@ -65,7 +65,11 @@ fn may_be_solved(check: &Check, backups: &Backups, now: Timestamp) -> bool {
                     || loss.earlier.as_ref().is_some_and(|earlier| !backups.all.contains(earlier.listed()))
             }
             Err(Problem::Backup(_)) => true,
-            Ok(plan) => backups.good().next().is_none() || !plan.bad_backups.is_empty() && backups.has_unreadable(),
+            Ok(plan) => {
+                backups.good().next().is_none()
+                    || !plan.preventable_holds.is_empty()
+                    || !plan.bad_backups.is_empty() && backups.has_unreadable()
+            }
             Err(_) => false,
         }
 }

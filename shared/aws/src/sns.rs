@@ -1,5 +1,7 @@
 //! SNS: alerts, which it delivers by e-mail, and to chat applications by https.
 
+use std::time::Duration;
+
 use aws_sdk_sns::types::MessageAttributeValue;
 use etcd_backup_core::advice::Advice;
 use etcd_backup_core::error::AwsError;
@@ -14,6 +16,8 @@ use crate::error::{aws_error, incomplete, none_if};
 const TEXT_BYTES_MAX: usize = 60_000;
 /// The attributes count towards that size too.
 const ATTRIBUTE_BYTES_MAX: usize = 12_000;
+/// SNS suspends an e-mail subscription that gets over 10 messages a second.
+pub const PAUSE: Duration = Duration::from_millis(200);
 /// The length of a subject.
 pub const SUBJECT_MAX: usize = 100;
 /// The limits of chat applications, in characters.
@@ -40,9 +44,6 @@ pub struct Matter {
     pub clusters: Vec<String>,
     /// The kinds of its findings.
     pub kinds: Vec<String>,
-    /// Whether it concerns the whole account beside `clusters`, so that each team must get it.
-    #[serde(skip)]
-    pub is_also_of_account: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +90,7 @@ impl Matter {
         let all = [
             word("type", json!(self.r#type)),
             word("severity", json!(self.severity)),
-            list("clusters", &self.clusters).filter(|_| !self.is_also_of_account),
+            list("clusters", &self.clusters),
             list("kinds", &self.kinds),
         ];
         all.into_iter().flatten().collect()

@@ -370,6 +370,7 @@ impl<'a> Catalog<'a> {
                 Verification::Unreadable(Reason::Other(self.state_store.failure.insert(error).to_string()))
             }
             Err(OpenError::Aws(error)) if error.is_transient => return Err(error.into()),
+            Err(OpenError::Aws(error)) if error.is("InvalidObjectState") => Verification::Unreadable(Reason::Archived),
             Err(OpenError::Aws(error)) => Verification::Unreadable(Reason::Other(error.into_reason())),
         };
         let is_good = matches!(verification, Verification::Good(_));

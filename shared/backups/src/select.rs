@@ -11,7 +11,7 @@ use etcd_backup_core::cluster::tags::{CLUSTER, DLM_POLICY, RESTORE, WRITTEN_FOR,
 use etcd_backup_core::cluster::{Cluster, Snapshot, SnapshotState, has_etcd_tag};
 use etcd_backup_core::format::Truncated;
 use etcd_backup_core::ids::{BackupId, RestoreId};
-use etcd_backup_core::state_store::{BackupStore, StateStore};
+use etcd_backup_core::state_store::{ArchivedFiles, BackupStore, StateStore};
 use etcd_backup_kubernetes::selection::Selection;
 use etcd_backup_records::RecordsError;
 use itertools::Itertools;
@@ -253,7 +253,15 @@ fn with_warnings(opened: OpenBackup, allowed: &Backups, catalog: &Catalog, selec
     if !passed_over.is_empty() {
         warnings.push(BackupWarning::PassedOver(opened.backup.at, passed_over));
     }
+    let archived = newest_archived(allowed, catalog).filter(|(backup, _)| backup.at > opened.backup.at);
+    warnings.extend(archived.map(|(_, files)| BackupWarning::Archived(files)));
     Choice { opened, warnings }
+}
+
+/// The newest backup that can't be read because it is archived, and its files that S3 must restore.
+fn newest_archived<'a>(allowed: &'a Backups, catalog: &Catalog) -> Option<(&'a Backup, ArchivedFiles)> {
+    let backup = allowed.all.iter().find(|backup| allowed.is_archived(backup))?;
+    Some((backup, catalog.state_store.archived_files(&backup.id))).filter(|(_, files)| !files.is_empty())
 }
 
 /// The problem if none of the allowed backups is good.
@@ -265,12 +273,15 @@ fn why_none(allowed: &Backups, catalog: &Catalog, selector: &Selector) -> Backup
     {
         return BackupError::SnapshotPending(id.clone());
     }
+    if let Some((backup, files)) = newest_archived(allowed, catalog).filter(|_| *selector != Selector::Latest) {
+        return BackupError::BackupArchived(backup.id.clone(), files);
+    }
     let is_of_deleted =
         |one: &Backup| is_from_before(one, selector.at()) && Some(one.at) <= catalog.backups.deleted_at();
     BackupError::NoBackup(Box::new(NoBackup {
         is_named: selector.id().is_some(),
         unusable: allowed.unusable(None),
-        has_unreadable: allowed.has_unreadable(),
+        has_unreadable: allowed.has_unreadable() || allowed.all.iter().any(|backup| allowed.is_archived(backup)),
         set_aside: SetAside::find(&catalog.snapshots, selector.at()),
         has_volumes: catalog.has_volumes,
         has_only_history: allowed.all.is_empty() && catalog.backups.all.iter().any(is_of_deleted),
@@ -349,8 +360,7 @@ async fn doubts(
     };
     // Without an accepted cluster, only the older backups would show a loss.
     let unreadable = catalog.backups.since_deletion().filter(|older| {
-        let verification = catalog.backups.known.get(&older.id);
-        older.at < backup.at && matches!(verification, Some(Verification::Unreadable(_)))
+        older.at < backup.at && catalog.backups.is_unreadable(older) && !catalog.backups.is_archived(older)
     });
     if !unreadable.all.is_empty() && catalog.backups.accepted_cluster().is_none() {
         warnings.push(BackupWarning::OlderUnreadable(unreadable.unusable(None)));

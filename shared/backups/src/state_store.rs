@@ -7,11 +7,12 @@ use etcd_backup_aws::{Aws, s3};
 use etcd_backup_core::cluster::CLOCK_SKEW_MAX;
 use etcd_backup_core::cluster::tags::ETCD_CLUSTERS;
 use etcd_backup_core::error::AwsError;
-use etcd_backup_core::ids::{ClusterName, EtcdClusterName, time_of_kops_backup};
+use etcd_backup_core::format::sanitize;
+use etcd_backup_core::ids::{ClusterName, EtcdClusterName, MAIN, time_of_kops_backup};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{
-    BACKUP, BACKUPS, BackupStore, CREATED, ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, LostFiles, S3Prefix, SPEC,
-    Spec, StateStore, StateStoreWarning, is_key, version,
+    BACKUP, BACKUPS, BackupStore, CREATED, ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, LostFiles, PRIVATE_KEYS,
+    S3Prefix, SPEC, Spec, StateStore, StateStoreWarning, is_key, version,
 };
 use etcd_data::ReadError;
 use futures::future::{join_all, try_join_all};
@@ -51,7 +52,9 @@ async fn read_all(aws: &Aws, settings: &Settings, cluster: &ClusterName, expirat
     let (read, failures): (Vec<_>, Vec<_>) = results.into_iter().partition_result();
     let (found, empty): (Vec<_>, Vec<_>) = read.into_iter().partition(|one| !one.found_in.is_empty());
     let found_in = found.iter().flat_map(|one| one.found_in.clone()).collect();
-    let one = match (found.into_iter().next(), failures.into_iter().next()) {
+    // After a move, only the one that the nodes use still gets backups.
+    let backed_up_at = |one: &StateStore| Some(one.backup_store(&MAIN.into())?.newest_backup(Timestamp::now())?.at);
+    let one = match (found.into_iter().rev().max_by_key(backed_up_at), failures.into_iter().next()) {
         (Some(found), _) => found,
         // The cluster may be in the one that can't be read.
         (None, Some(error)) => {
@@ -94,28 +97,44 @@ async fn read_one(
 ) -> Result<StateStore, AwsError> {
     let home = store.join(cluster.as_str());
     let mut warnings = Vec::new();
-    let private_keys = home.join("pki/private");
-    let (spec, mut keys) = tokio::join!(read_spec(aws, &home), s3::list(aws, &private_keys, ""));
-    if let Ok(keys) = &mut keys {
-        keys.retain(|path, file| is_key(path, file.size_bytes));
-    }
+    let usual_keys = home.join(PRIVATE_KEYS);
+    let (spec, mut keys) = tokio::join!(read_spec(aws, &home), list_keys(aws, Ok(&usual_keys), &home, ""));
     let spec = spec.unwrap_or_else(|warning| {
+        // The spec may name another folder.
+        if let StateStoreWarning::SpecUnread(Some(error)) = &*warning
+            && keys.as_ref().is_ok_and(BTreeMap::is_empty)
+        {
+            keys = Err(error.clone());
+        }
         warnings.push(*warning);
         None
     });
     let (spec, spec_written_at) = spec.map_or((None, None), |(spec, written_at)| (Some(spec), written_at));
 
+    let named_keys = spec.as_ref().map(|spec| spec.key_store(&home).map(|store| store.join("private")));
+    let other_keys = named_keys.filter(|named| named.as_ref() != Ok(&usual_keys));
+    if let Some(folder) = &other_keys {
+        keys = list_keys(aws, folder.as_ref().map_err(|url| *url), &home, "").await;
+    }
+    let keys_folder = other_keys.and_then(Result::ok);
+    let private_keys = keys_folder.as_ref().unwrap_or(&usual_keys);
+    let mut archived = Vec::from_iter(keys.iter().map(|keys| archived_in(private_keys, keys, |_| true)));
+
     let encryption_config = match &spec {
-        Some(spec) if spec.needs_encryption_config() => match s3::list(aws, &home, ENCRYPTION_CONFIG).await {
-            Ok(mut files) => {
-                files.retain(|path, file| path == ENCRYPTION_CONFIG && is_key(path, file.size_bytes));
-                EncryptionConfig::Needed(files)
+        Some(spec) if spec.needs_encryption_config() => {
+            let (folder, name) = (spec.secret_store(&home), "encryptionconfig");
+            match list_keys(aws, folder.as_ref().map_err(|url| *url), &home, name).await {
+                Ok(mut files) => {
+                    files.retain(|path, _| path == name);
+                    archived.extend(folder.iter().map(|folder| archived_in(folder, &files, |_| true)));
+                    EncryptionConfig::Needed(files.remove(name))
+                }
+                Err(error) => {
+                    warnings.push(StateStoreWarning::EncryptionConfigUnknown(error));
+                    EncryptionConfig::Unknown
+                }
             }
-            Err(error) => {
-                warnings.push(StateStoreWarning::EncryptionConfigUnknown(error));
-                EncryptionConfig::Unknown
-            }
-        },
+        }
         Some(_) => EncryptionConfig::Unused,
         None => EncryptionConfig::Unknown,
     };
@@ -134,17 +153,11 @@ async fn read_one(
             result => backup_stores.push(result?),
         }
     }
-    let (backup_stores, mut archived): (Vec<_>, Vec<_>) = backup_stores.into_iter().unzip();
-    if let Ok(keys) = &keys {
-        archived.push(archived_in(&private_keys, keys, |_| true));
-    }
-
-    if let EncryptionConfig::Needed(files) = &encryption_config {
-        archived.push(archived_in(&home, files, |_| true));
-    }
+    let (backup_stores, control_files): (Vec<_>, Vec<_>) = backup_stores.into_iter().unzip();
     let has_keys = keys.as_ref().is_ok_and(|keys| !keys.is_empty());
     let lost_files = if keys.as_ref().is_ok_and(BTreeMap::is_empty) {
-        Some(LostFiles { may_have_versions: s3::keeps_versions(aws, &home).await.unwrap_or(true), folder: home })
+        let may_have_versions = s3::keeps_versions(aws, private_keys).await.unwrap_or(true);
+        Some(LostFiles { may_have_versions, folder: home, keys_folder })
     } else {
         None
     };
@@ -159,10 +172,36 @@ async fn read_one(
         backup_stores,
         lost_files,
         keys,
-        archived: archived.into_iter().flatten().collect(),
+        archived: control_files.into_iter().chain(archived).flatten().collect(),
         warnings,
         ..StateStore::default()
     })
+}
+
+/// The keys in a folder whose paths have this beginning. Instead of a folder, there may be a URL that isn't in S3.
+async fn list_keys(
+    aws: &Aws,
+    folder: Result<&S3Prefix, &str>,
+    home: &S3Prefix,
+    beginning: &str,
+) -> Result<BTreeMap<String, s3::ListedFile>, AwsError> {
+    let not_in_s3 =
+        |url| AwsError::permanent("s3:ListBucket", format!("kops's spec has the keys in {url}, outside S3"));
+    let folder = folder.map_err(not_in_s3)?;
+    match s3::list(aws, folder, beginning).await {
+        Ok(mut files) => {
+            files.retain(|path, file| is_key(path, file.size_bytes));
+            Ok(files)
+        }
+        Err(error) if error.is_denied() && !folder.url().starts_with(&format!("{}/", home.url())) => Err(error
+            .with_advice(format!(
+                "kops's spec has the keys there. In the bucket policy of {}, allow s3:ListBucket for the prefix {}* to \
+                 the roles of the audit and restore functions. See etcd-backup explain deploy.",
+                folder.bucket,
+                sanitize(&format!("{}{beginning}", folder.prefix))
+            ))),
+        Err(error) => Err(error),
+    }
 }
 
 /// What is known of the file [`ENCRYPTION_CONFIG`].
@@ -170,7 +209,7 @@ enum EncryptionConfig {
     Unknown,
     Unused,
     /// With the file, if it exists.
-    Needed(BTreeMap<String, s3::ListedFile>),
+    Needed(Option<s3::ListedFile>),
 }
 
 /// `private` are the keys below `pki/private/`.
@@ -178,7 +217,9 @@ fn listed_keys(private: &BTreeMap<String, s3::ListedFile>, encryption_config: En
     let (needs_encryption_config, mut keysets) = match encryption_config {
         EncryptionConfig::Unknown => (None, BTreeMap::new()),
         EncryptionConfig::Unused => (Some(false), BTreeMap::new()),
-        EncryptionConfig::Needed(files) => (Some(true), files),
+        EncryptionConfig::Needed(file) => {
+            (Some(true), file.map(|it| (ENCRYPTION_CONFIG.to_owned(), it)).into_iter().collect())
+        }
     };
     let name = |path: &str| Some(path.strip_suffix(KEYSET).filter(|name| !name.contains('/'))?.to_owned());
     keysets.extend(private.iter().filter_map(|(path, file)| Some((name(path)?, file.clone()))));
@@ -281,6 +322,7 @@ async fn read_backup_store(
         etcd_cluster,
         location,
         files,
+        archived: listed.iter().filter(|(_, file)| file.is_archived).map(|(path, _)| path.clone()).collect(),
         created_at,
         future_written_at: listed
             .iter()

@@ -1,5 +1,6 @@
 //! The rules about Data Lifecycle Manager (DLM). This file has the names of our policy, its schedules, and what stops it.
 
+pub mod clean_up;
 mod consent;
 pub mod ledger;
 mod orphan;

@@ -260,6 +260,9 @@ pub struct ListedBackup {
     /// When its lock ends, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub locked_until: Option<Timestamp>,
+    /// Whether a lifecycle rule has moved it to a storage class such as `GLACIER`.
+    #[serde(default)]
+    pub archived: bool,
 }
 
 /// A snapshot in the response of `backup`.

@@ -1,9 +1,11 @@
 //! What kops's state store has of a cluster: its spec, its private keys, and the backup stores of its etcd clusters.
 
 mod backup_store;
+mod days;
 mod deletion;
 mod error;
 mod keys;
+mod lost_days;
 mod s3_prefix;
 mod spec;
 mod unchecked;
@@ -14,14 +16,16 @@ pub use self::backup_store::{
     BACKUP, BACKUP_DATA, BACKUPS, BackupStore, BackupStoreProblem, COMMAND_WAITS, CREATED, CREATED_MISSING, KopsBackup,
     Risk, SPEC,
 };
+pub use self::days::{KopsDays, Listing};
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
-pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning};
-pub use self::keys::{ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, MissingKeysets, is_key};
+pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning, restore_commands};
+pub use self::keys::{ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, MissingKeysets, PRIVATE_KEYS, is_key};
+pub use self::lost_days::{AcceptedDays, Days, LostDays};
 pub use self::s3_prefix::S3Prefix;
 pub use self::spec::{EtcdClusterSpec, MemberSpec, Spec, minor_version, version};
 pub use self::unchecked::Unchecked;
 use crate::error::AwsError;
-use crate::ids::EtcdClusterName;
+use crate::ids::{BackupId, EtcdClusterName, MAIN};
 
 /// The files of a cluster in the state stores of the settings. The default is that of a cluster without a state store.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +54,12 @@ pub struct StateStore {
 impl StateStore {
     pub fn backup_store(&self, name: &EtcdClusterName) -> Option<&BackupStore> {
         self.backup_stores.iter().find(|store| store.etcd_cluster == *name)
+    }
+
+    /// The archived files of a backup. There are none unless it is one of kops's.
+    pub fn archived_files(&self, backup: &BackupId) -> ArchivedFiles {
+        let main = self.backup_store(&MAIN.into()).filter(|main| !main.archived.is_empty());
+        main.map_or_default(|main| main.archived_files(backup))
     }
 
     /// How long kops keeps a backup of `main` of each day. `None` without a spec, and in a copy of the state store.

@@ -1,9 +1,9 @@
 //! Where records and verifications are kept: in the stack's DynamoDB table, or in a file if there is no stack.
 //!
 //! Each cluster has an item for its restores, its plans, its check, its daily run, its drills, its accepted
-//! Kubernetes cluster, its keysets, and the backups that somebody has read. The last one has an attribute for each backup,
-//! so that invocations can write to it at the same time. The audit has one more item for each cluster. The keys of the
-//! items that are about the whole account begin with a slash.
+//! Kubernetes cluster, its accepted days, its keysets, and the backups that somebody has read. The last one has an attribute
+//! for each backup, so that invocations can write to it at the same time. The audit has one more item for each cluster.
+//! The keys of the items that are about the whole account begin with a slash.
 //!
 //! Another version may have written an entry. One that can't be read is dropped, unless it is an unfinished restore or
 //! the accepted cluster.
@@ -28,6 +28,7 @@ use etcd_backup_core::record::Record;
 use etcd_backup_core::restore::{Check, Keysets, Plan, Restore, Stage, reported_drills};
 use etcd_backup_core::schedule::{Command, DailyRun};
 use etcd_backup_core::settings::{RecordsPlace, Settings};
+use etcd_backup_core::state_store::{AcceptedDays, KopsDays};
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -55,6 +56,7 @@ const DRILLS: &str = "/drill";
 const ANNOUNCED: &str = "/announced";
 const ACCEPTED: &str = "/accepted";
 const KEYSETS: &str = "/keysets";
+const ACCEPTED_DAYS: &str = "/days";
 const BACKUPS: &str = "/backups";
 const OUTBOX: &str = "/outbox";
 /// The key of converge's record, and the beginning of that of its outbox. template.yaml lets it use no other keys.
@@ -89,6 +91,7 @@ pub struct Remembered {
     /// With the choice of the last finished restore: see [`Record::accepted`].
     pub accepted: Option<Accepted>,
     pub stored_keysets: Keysets,
+    pub accepted_days: AcceptedDays,
     /// The messages about its restores that SNS hasn't taken yet.
     pub unsent: Vec<Unsent>,
     /// The backups that somebody has read.
@@ -114,8 +117,8 @@ impl Remembered {
     }
 
     /// The keysets that the state store should have.
-    pub fn keysets(&self, etcd: &Cluster) -> Keysets {
-        self.stored_keysets.clone().still_expected(&self.restores, self.accepted.as_ref(), etcd)
+    pub fn keysets(&self) -> Keysets {
+        self.stored_keysets.clone().still_expected(&self.restores, self.accepted.as_ref())
     }
 
     /// Leaves out the check and the drills of a deleted cluster, because they say nothing about a new one.
@@ -181,9 +184,35 @@ impl<'a> Records<'a> {
         cluster: &ClusterName,
         change: impl Fn(Keysets) -> Keysets,
     ) -> Result<(), RecordsError> {
-        let change =
-            |record: &mut Record<Keysets>| record.entries = vec![change(record.entries.pop().unwrap_or_default())];
-        self.update(&format!("{cluster}{KEYSETS}"), change).await
+        self.change_only_entry(&format!("{cluster}{KEYSETS}"), change).await
+    }
+
+    /// The audit's ledger of the days of kops's backups, and what people have accepted of them.
+    pub async fn kops_days(self, cluster: &ClusterName) -> Result<(Option<KopsDays>, AcceptedDays), RecordsError> {
+        #[derive(Deserialize)]
+        struct Part {
+            kops_days: Option<KopsDays>,
+        }
+        let ledger = self.alerts::<Part>(Some(cluster)).await?.entries.pop().and_then(|part| part.kops_days);
+        Ok((ledger, self.read(&format!("{cluster}{ACCEPTED_DAYS}")).await?.entries.pop().unwrap_or_default()))
+    }
+
+    pub async fn change_accepted_days(
+        self,
+        cluster: &ClusterName,
+        change: impl Fn(AcceptedDays) -> AcceptedDays,
+    ) -> Result<(), RecordsError> {
+        self.change_only_entry(&format!("{cluster}{ACCEPTED_DAYS}"), change).await
+    }
+
+    async fn change_only_entry<T>(self, key: &str, change: impl Fn(T) -> T) -> Result<(), RecordsError>
+    where
+        T: Default + Serialize + DeserializeOwned,
+    {
+        self.update(key, |record: &mut Record<T>| {
+            record.entries = vec![change(record.entries.pop().unwrap_or_default())]
+        })
+        .await
     }
 
     /// The latest drills of a cluster.
@@ -365,7 +394,7 @@ impl<'a> Records<'a> {
         Ok(all)
     }
 
-    /// The records of a cluster, without its plans, and without the verifications, which are most of them.
+    /// The records of a cluster, without its plans, its accepted days, and the verifications, which are most of them.
     pub async fn of_cluster(self, cluster: &ClusterName) -> Result<Remembered, RecordsError> {
         let items = ["", CHECK, DAILY_RUN, DRILLS, ACCEPTED, KEYSETS, OUTBOX].map(async |topic| {
             let key = format!("{cluster}{topic}");
@@ -399,6 +428,7 @@ impl<'a> Records<'a> {
             DRILLS => remembered.drills = latest_drills(readable(key, item)),
             ACCEPTED => remembered.accepted = Some(accepted(key, item)),
             KEYSETS => remembered.stored_keysets = readable(key, item).entries.pop().unwrap_or_default(),
+            ACCEPTED_DAYS => remembered.accepted_days = readable(key, item).entries.pop().unwrap_or_default(),
             OUTBOX => remembered.unsent = readable(key, item).entries,
             BACKUPS => remembered.verifications = verifications(item),
             _ => {}
@@ -408,7 +438,20 @@ impl<'a> Records<'a> {
     /// Deletes all records of a cluster from the table.
     pub async fn delete(self, cluster: &ClusterName) -> Result<(), RecordsError> {
         if let Some(RecordsPlace::Table(table)) = self.place {
-            for end in [ALERTS, BACKUPS, PLANS, CHECK, DRILLS, ANNOUNCED, OUTBOX, KEYSETS, ACCEPTED, "", DAILY_RUN] {
+            for end in [
+                ALERTS,
+                BACKUPS,
+                PLANS,
+                CHECK,
+                DRILLS,
+                ANNOUNCED,
+                OUTBOX,
+                KEYSETS,
+                ACCEPTED_DAYS,
+                ACCEPTED,
+                "",
+                DAILY_RUN,
+            ] {
                 dynamodb::delete(self.aws, table, &format!("{cluster}{end}")).await?;
             }
         }

@@ -17,8 +17,6 @@ use crate::{OUTBOX, Records, RecordsError};
 
 /// A restore waits no longer for SNS.
 const PUBLISHED_WITHIN: Duration = Duration::from_secs(5);
-/// SNS suspends an e-mail subscription that gets over 10 messages a second.
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// A message that waits.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -82,7 +80,7 @@ impl<'a> Outbox<'a> {
             let remove = |record: &mut Record<Unsent>| record.entries.retain(|other| *other != unsent);
             // If this fails, the message comes again.
             drop(self.records().update(&self.key, remove).await);
-            sleep(PAUSE).await;
+            sleep(sns::PAUSE).await;
         }
         Ok(())
     }

@@ -40,6 +40,7 @@ fn stored_records_can_still_be_read() {
     assert_readable::<DailyRun>(include_str!("../tests/fixtures/daily-jobs.json"));
     assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets.json"));
     assert_readable::<Keysets>(include_str!("../tests/fixtures/keysets-etags.json"));
+    assert_readable::<AcceptedDays>(include_str!("../tests/fixtures/days.json"));
     assert_readable::<Warning>(
         r#"{"format": 1, "entries": [{"KeysetsMissing": ["ca"]}, {"KeysetsMissing": ["ca", ["sa", "1f38"]]}]}"#,
     );

@@ -119,7 +119,7 @@ impl State {
             }
         }
         if has(After::Backup) {
-            cluster.state_store.backup_stores[0].files.insert(kops_backup("07:31"));
+            cluster.state_store.backup_stores[0].files.extend(kops_backup("07:31"));
         }
         Self { restore, cluster, now }
     }

@@ -290,7 +290,7 @@ async fn decide(context: Context<'_>, restore: &Restore) -> Result<(Step, Invent
     let store = state_store::of_nodes(context.aws, store).await;
     store.check(|name| plan.etcd_clusters().contains(name), now)?;
     if gives_up_nodes {
-        keysets::check_as_planned(context, plan, &inventory.volumes, &store.keys).await?;
+        keysets::check_as_planned(context, plan, &store.keys).await?;
     }
     match store.outage() {
         Some(error) if restore.long_outage(now).is_none() => Err(error.clone().into()),

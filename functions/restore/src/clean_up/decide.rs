@@ -2,42 +2,45 @@
 
 use std::collections::HashSet;
 
-use etcd_backup_backups::prune::{Item, Leftovers, PruneReason, Resource};
-use etcd_backup_core::cluster::tags::{INSTANCE_GROUP, NAME, OURS};
-use etcd_backup_core::cluster::{Cluster, Snapshot, Volume};
-use etcd_backup_core::dlm::{HOURLY_SCHEDULE_NAME, Policy, SCHEDULE_NAME};
-use etcd_backup_core::ids::{ClusterName, SnapshotId};
+use etcd_backup_backups::prune::{Item, Leftovers, PruneReason, Resource, Roots};
+use etcd_backup_core::backup::TAKEN_TOGETHER;
+use etcd_backup_core::cluster::Snapshot;
+use etcd_backup_core::cluster::tags::INSTANCE_GROUP;
+use etcd_backup_core::dlm::clean_up::CleanUp;
+use etcd_backup_core::ids::SnapshotId;
 use etcd_backup_core::restore::{Keysets, Problem};
-use etcd_backup_core::settings::Settings;
 use etcd_backup_core::state_store::{StateStore, StateStoreError};
-use jiff::Timestamp;
+use itertools::Itertools;
+use jiff::{SignedDuration, Timestamp};
 
-/// The EBS CSI driver adds this tag to the disk of each pod.
-const OF_CSI_DRIVER: &str = "ebs.csi.aws.com/cluster";
+/// kops has written all keys of a new cluster this long after its volumes. No node boots before that.
+const KEYS_WRITTEN_WITHIN: SignedDuration = SignedDuration::from_mins(5);
 
-/// The expired root snapshots of the nodes that were replaced since the cluster got its present `volumes`.
-pub fn expired<'a>(
-    leftovers: &'a Leftovers,
-    cluster: &ClusterName,
-    volumes: &[Volume],
-    settings: &Settings,
-    now: Timestamp,
-) -> Vec<&'a Snapshot> {
-    let created_at = Cluster::find(cluster, volumes, []).volumes_of_main().map(|volume| volume.created).min();
-    let mut expired = expired_roots(leftovers, cluster, settings, now);
-    expired.retain(|snapshot| Some(snapshot.started) > created_at);
-    expired
+/// The expired root snapshots of the nodes that were replaced since the cluster got its present volumes.
+pub fn expired<'a>(leftovers: &'a Leftovers, clean_up: &CleanUp, now: Timestamp) -> Vec<&'a Snapshot> {
+    let Leftovers { policies, snapshots, volumes, .. } = leftovers;
+    // A tool may have copied a node's tags to another disk. Then an earlier snapshot may still show what that is.
+    let others = snapshots.iter().filter(|one| !clean_up.is_of_root_volume(one)).map(|one| &one.volume_id);
+    let spared = HashSet::<_>::from_iter(others.chain(volumes.iter().map(|volume| &volume.id)));
+    let expired = policies.orphans(snapshots, |_| None).into_iter().filter(|(one, orphan)| {
+        !spared.contains(&one.volume_id)
+            && clean_up.retention(one, orphan).is_some_and(|retention| now.duration_since(one.started) > retention)
+    });
+    expired.map(|(snapshot, _)| snapshot).collect()
 }
 
-/// Those of the snapshots that were taken since the state store has its present keys.
+/// Those of the `expired` snapshots that can't have the last copy of a key.
 ///
 /// # Errors
 ///
 /// If a key is missing, or may be. Any snapshot may then have its last copy.
 pub fn with_present_keys<'a>(
-    mut snapshots: Vec<&'a Snapshot>,
+    mut expired: Vec<&'a Snapshot>,
+    leftovers: &Leftovers,
+    clean_up: &CleanUp,
     store: &StateStore,
     expected: &Keysets,
+    now: Timestamp,
 ) -> Result<Vec<&'a Snapshot>, Problem> {
     if let Some(error) = store.encryption_config_error() {
         return Err(error.clone().into());
@@ -46,9 +49,43 @@ pub fn with_present_keys<'a>(
     if let Some(missing) = expected.missing(&store.keys) {
         return Err(StateStoreError::KeysetsMissing(missing).into());
     }
-    let keys_since = store.keys.listed().and_then(|listed| listed.changed_at.max(expected.accepted_at));
-    snapshots.retain(|snapshot| Some(snapshot.started) > keys_since);
-    Ok(snapshots)
+    // No review may have seen the change yet.
+    let noted_at = expected.with(&store.keys, now).as_ref().unwrap_or(expected).last_change();
+    let written_at = store.keys.listed().and_then(|listed| listed.changed_at);
+    let Some(changed_at) = noted_at.max(written_at) else { return Ok(expired) };
+    expired.retain(|snapshot| snapshot.started > changed_at);
+    // All nodes have booted since the cluster got its volumes.
+    let created_at = clean_up.created_at;
+    if noted_at >= created_at || written_at > created_at.map(|at| at + KEYS_WRITTEN_WITHIN) {
+        let kept = of_nodes_with_old_keys(&leftovers.snapshots, clean_up, changed_at);
+        expired.retain(|snapshot| !kept.contains(&snapshot.id));
+    }
+    Ok(expired)
+}
+
+/// A node has the keys of its boot. So in each instance group, the first one that was replaced after a change keeps the
+/// newest snapshot of each of its disks.
+///
+/// The snapshots that show a disk as that node's stay too. Otherwise the next clean-up would decide differently.
+fn of_nodes_with_old_keys<'a>(
+    snapshots: &'a [Snapshot],
+    clean_up: &CleanUp,
+    changed_at: Timestamp,
+) -> HashSet<&'a SnapshotId> {
+    let roots =
+        Roots::new(snapshots, clean_up.policies).all().into_iter().filter(|one| clean_up.is_of_root_volume(one));
+    let mut kept = HashSet::new();
+    for group in roots.into_group_map_by(|one| one.tags.get(INSTANCE_GROUP)).values() {
+        let disks = group.iter().copied().into_group_map_by(|one| &one.volume_id);
+        let last_times = disks.values().flat_map(|disk| disk.last()).map(|newest| newest.started);
+        let Some(replaced_after) = last_times.filter(|at| *at > changed_at).min() else { continue };
+        for disk in disks.values() {
+            if let Some(same_run) = disk.iter().rfind(|one| one.started <= replaced_after + TAKEN_TOGETHER) {
+                kept.extend(disk.last().into_iter().chain([same_run]).map(|one| &one.id));
+            }
+        }
+    }
+    kept
 }
 
 /// The snapshots that `prune` has no reason to keep.
@@ -59,49 +96,16 @@ pub fn deleted(items: &[Item]) -> impl Iterator<Item = &SnapshotId> {
     })
 }
 
-/// The snapshots that the stack's schedules have taken of root volumes which are gone, and that are past their retention.
-fn expired_roots<'a>(
-    leftovers: &'a Leftovers,
-    cluster: &ClusterName,
-    settings: &Settings,
-    now: Timestamp,
-) -> Vec<&'a Snapshot> {
-    let Leftovers { policies, snapshots, volumes, .. } = leftovers;
-    if !policies.ours.first().is_some_and(Policy::is_adopted) {
-        return Vec::new();
-    }
-    // A tool may have copied a node's tags to another disk. Then an earlier snapshot may still show what that is.
-    let others = snapshots.iter().filter(|one| !is_of_root_volume(one, cluster)).map(|one| &one.volume_id);
-    let spared = HashSet::<_>::from_iter(others.chain(volumes.iter().map(|volume| &volume.id)));
-    let expired = policies.orphans(snapshots, |_| None).into_iter().filter(|(one, orphan)| {
-        // Somebody may have lowered the policy's retention, or converge hasn't raised it yet.
-        let wanted = settings.schedules().find(|schedule| schedule.has_taken(one));
-        let retention = wanted.map_or_default(|wanted| wanted.interval() * wanted.retain_count).max(orphan.retention);
-        policies.is_of_present_policy(one)
-            && matches!(one.schedule(), Some(SCHEDULE_NAME | HOURLY_SCHEDULE_NAME))
-            && !spared.contains(&one.volume_id)
-            && now.duration_since(one.started) > retention
-    });
-    expired.map(|(snapshot, _)| snapshot).collect()
-}
-
-/// Whether a snapshot has the tags that kops gives to the root volume of a control-plane node, and none of another disk.
-fn is_of_root_volume(snapshot: &Snapshot, cluster: &ClusterName) -> bool {
-    let tags = &snapshot.tags;
-    snapshot.is_of_root()
-        && tags.contains_key(INSTANCE_GROUP)
-        && tags.get(NAME).is_some_and(|name| name.ends_with(&format!(".masters.{cluster}")))
-        && !tags.keys().any(|key| key == OF_CSI_DRIVER || key.starts_with(OURS))
-}
-
 #[cfg(test)]
 mod tests {
     use aws_sdk_dlm::types::{CreateRule, PolicyDetails, RetainRule, Schedule};
-    use etcd_backup_core::cluster::tags::{DLM_POLICY, DLM_SCHEDULE};
-    use etcd_backup_core::dlm::{MANAGED_BY, Policies};
+    use etcd_backup_core::cluster::Cluster;
+    use etcd_backup_core::cluster::tags::{DLM_POLICY, DLM_SCHEDULE, NAME, OURS};
+    use etcd_backup_core::dlm::clean_up::OF_CSI_DRIVER;
+    use etcd_backup_core::dlm::{MANAGED_BY, Policies, Policy, SCHEDULE_NAME};
     use etcd_backup_core::error::AwsError;
-    use etcd_backup_core::state_store::{Keys, ListedKeys, LostFiles, StateStoreWarning};
-    use jiff::SignedDuration;
+    use etcd_backup_core::settings::Settings;
+    use etcd_backup_core::state_store::{ENCRYPTION_CONFIG, Keys, ListedKeys, LostFiles, StateStoreWarning};
 
     use super::*;
     use crate::example::{self, member_tags, snapshot, time, volume};
@@ -170,12 +174,73 @@ mod tests {
             listed
         }
 
+        fn going(&self) -> Result<Vec<&Snapshot>, Problem> {
+            let (name, now) = (&"k8s".into(), time("07:00"));
+            let etcd = Cluster::find(name, &self.cluster.volumes, []);
+            let clean_up = &CleanUp::new(name, &etcd, &self.leftovers.policies, &self.settings);
+            with_present_keys(
+                expired(&self.leftovers, clean_up, now),
+                &self.leftovers,
+                clean_up,
+                &self.cluster.state_store,
+                &self.expected,
+                now,
+            )
+        }
+
+        /// The review sees a change of the keys so many days ago.
+        fn note(&mut self, days: i64, change: fn(&mut ListedKeys)) {
+            change(self.keys());
+            self.expected = self.expected.with(&self.cluster.state_store.keys, days_ago(days)).unwrap();
+        }
+
         fn outcome(&self) -> &'static str {
-            let expired = expired(&self.leftovers, &"k8s".into(), &self.cluster.volumes, &self.settings, time("07:00"));
-            match with_present_keys(expired, &self.cluster.state_store, &self.expected).as_deref() {
+            match self.going().as_deref() {
                 Ok([]) => "stays",
                 Ok(_) => "goes",
                 Err(_) => "held",
+            }
+        }
+    }
+
+    fn remove_encryption_config(example: &mut Example, days: i64) {
+        example.note(100, |keys| {
+            keys.needs_encryption_config = Some(true);
+            keys.etags.insert(ENCRYPTION_CONFIG.to_owned(), "1".to_owned());
+        });
+        example.note(days, |keys| {
+            keys.needs_encryption_config = Some(false);
+            keys.etags.remove(ENCRYPTION_CONFIG);
+        });
+    }
+
+    /// `a1:40` is a snapshot of the disk `a1` in the instance group `a`, which is 40 days old. DLM hasn't taken one with
+    /// `*`, and the disk `ap` is a pod's.
+    #[test]
+    fn the_first_node_after_a_change_keeps_the_newest_snapshot_of_each_disk() {
+        for (snapshots, staying) in [
+            ("a1:51 a1:41 a1:40 a2:39 a2:38 a3:20", "a1:51 a1:40"),
+            ("a1:41 a1:40 a2:39 b1:31 b1:30 b2:29", "a1:40 b1:30"),
+            ("a1:41 a1:40 a9:41 a9:40 a2:39 a8:39", "a1:40 a9:40"),
+            ("a1:42 a1:41 a9:42 a9:41 a9:40 a2:39", "a1:41 a9:41 a9:40"),
+            ("a0:52 a1:41 a1:40 a2:39", "a0:52 a1:40"),
+            ("a1:41 a1:40 a1*39 a2:38", "a1:40 a1*39"),
+            ("ap:45 a1:31 a1:30 a2:29", "ap:45 a1:30"),
+        ] {
+            let mut example = Example::new();
+            example.keys().changed_at = Some(days_ago(50));
+            let root = example.leftovers.snapshots.pop().unwrap();
+            for name in snapshots.split(' ') {
+                let (id, volume_id, started) = (name.into(), name[..2].into(), days_ago(name[3..].parse().unwrap()));
+                let added = example.leftovers.snapshots.push_mut(Snapshot { id, volume_id, started, ..root.clone() });
+                added.tags.insert(INSTANCE_GROUP.to_owned(), name[..1].to_owned());
+                added.tags.retain(|key, _| !name.contains('*') || key != DLM_POLICY);
+                added.tags.extend(name.contains('p').then(|| (OF_CSI_DRIVER.to_owned(), "true".to_owned())));
+            }
+            for _each_day in 0..3 {
+                let going = example.going().unwrap().into_iter().map(|one| one.id.clone()).collect_vec();
+                example.leftovers.snapshots.retain(|one| !going.contains(&one.id));
+                assert_eq!(example.leftovers.snapshots.iter().map(|one| &one.id).join(" "), staying);
             }
         }
     }
@@ -219,7 +284,15 @@ mod tests {
             ),
             ("one member was replaced", |it| it.cluster.volumes[0].created = days_ago(10), "goes"),
             ("from before a rotation", |it| it.keys().changed_at = Some(days_ago(10)), "stays"),
-            ("from before an accepted loss of a key", |it| it.expected.accepted_at = Some(days_ago(10)), "stays"),
+            (
+                "from before an accepted loss of a key",
+                |it| it.expected = it.expected.clone().accepting(&Default::default(), days_ago(10)),
+                "stays",
+            ),
+            ("a rotation that no review has seen", |it| _ = it.keys().etags.insert("ca".into(), "2".into()), "stays"),
+            ("from before a removal", |it| remove_encryption_config(it, 10), "stays"),
+            ("the only one since a removal", |it| remove_encryption_config(it, 20), "stays"),
+            ("the only one since a rotation", |it| it.keys().changed_at = Some(days_ago(20)), "stays"),
             ("a keyset is missing", |it| it.keys().etags.clear(), "held"),
             (
                 "the encryption config is unknown",
@@ -235,7 +308,8 @@ mod tests {
                 |it| {
                     let folder = it.cluster.state_store.found_in[0].clone();
                     *it.keys() = ListedKeys::default();
-                    it.cluster.state_store.lost_files = Some(LostFiles { folder, may_have_versions: true });
+                    it.cluster.state_store.lost_files =
+                        Some(LostFiles { folder, may_have_versions: true, keys_folder: None });
                 },
                 "held",
             ),

@@ -74,6 +74,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
         began_at,
         made_at: now,
         hold: None,
+        preventable_holds: Vec::new(),
         has_old_data: has_old_data(situation, &health),
         lost_etcd_clusters: health
             .etcd_clusters()
@@ -94,6 +95,7 @@ pub fn decide(situation: &Situation, began_at: Timestamp, now: Timestamp) -> Res
     };
     plan.warnings.extend(repeat::warning(&plan, situation));
     plan.hold = hold::first(&plan, situation, &health);
+    plan.preventable_holds = hold::preventable(&plan, situation);
     // A plan must fit into a record, and its lists of members, tags and control-plane nodes can't be truncated.
     if !fits(&plan) {
         return Err(Problem::PlanTooLarge);

@@ -37,6 +37,38 @@ pub fn first(plan: &Plan, situation: &Situation, health: &Health) -> Option<Hold
         .or_else(|| not_lost(plan, situation))
 }
 
+/// The holds that would also stop the restore of the lost cluster, and that a person can end before that.
+pub fn preventable(plan: &Plan, situation: &Situation) -> Vec<(Hold, Warning)> {
+    let holds = plan.warnings.iter().filter_map(|warning| match meaning(warning, plan, situation) {
+        Meaning::BetterData(hold) | Meaning::MayHarm(hold) => Some((hold, warning.clone())),
+        Meaning::Note => None,
+    });
+    let is_preventable = |(hold, _): &(Hold, Warning)| match hold {
+        Hold::NewerVersion | Hold::EncryptionKey | Hold::Faulty | Hold::MayBeEmptied => true,
+        // The audit sees these itself, and sooner.
+        Hold::AcceptedUnreadable
+        | Hold::KeysetsMissing
+        | Hold::UnreadBackups
+        | Hold::Damaged(..)
+        | Hold::Doubtful
+        | Hold::Untagged(_)
+        | Hold::TrashcanNotTaken
+        | Hold::NoCapacity
+        // These end with time, with the loss, or only with a restore.
+        | Hold::Volume(_)
+        | Hold::OtherVolume
+        | Hold::PendingSnapshot(_)
+        | Hold::AlreadyRestored
+        | Hold::SameBackup
+        | Hold::Discarded
+        | Hold::ClockBehind
+        | Hold::Survivor(_)
+        | Hold::LogNotTaken
+        | Hold::OlderCopies => false,
+    };
+    holds.filter(is_preventable).unique_by(|(hold, _)| <&str>::from(hold)).collect()
+}
+
 /// What a warning says about a plan.
 enum Meaning {
     /// There is a way to better data.
@@ -85,6 +117,7 @@ fn meaning(warning: &Warning, plan: &Plan, situation: &Situation) -> Meaning {
             | BackupWarning::NoReplay(..)
             | BackupWarning::ReplayEndsEarly(_)
             | BackupWarning::OtherCluster { .. }
+            | BackupWarning::Archived(_)
             | BackupWarning::TimeOfFile,
         )
         | Warning::StateStore(_)
@@ -128,7 +161,7 @@ fn lacks_nodes(plan: &Plan) -> bool {
 fn has_unreadable_run(backups: &Backups) -> bool {
     let has_twin =
         |one: &Backup| backups.good().any(|(good, _)| good.at.duration_since(one.at).abs() <= TAKEN_TOGETHER);
-    backups.all.iter().any(|one| backups.is_unreadable(one) && !has_twin(one))
+    backups.all.iter().any(|one| backups.is_unreadable(one) && !backups.is_archived(one) && !has_twin(one))
 }
 
 /// Whether kops has, or may have, newer backups than the plan has seen. A copy of volumes can't use them.

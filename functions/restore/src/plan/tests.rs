@@ -136,7 +136,7 @@ fn a_warning_holds_a_plan_if_there_is_better_data_or_the_cluster_may_not_start()
         let from_copy = |it: &mut Situation| {
             let store = &mut it.inventory.state_store;
             store.warnings.push(StateStoreWarning::CopyRead(store.found_in[0].clone(), String::new()));
-            store.backup_stores[0].files.insert(example::kops_backup(at));
+            store.backup_stores[0].files.extend(example::kops_backup(at));
         };
         assert_eq!(hold(&example::event(), from_copy), expected);
     }
@@ -150,6 +150,24 @@ fn a_warning_holds_a_plan_if_there_is_better_data_or_the_cluster_may_not_start()
 }
 
 /// The chosen backup is of `main-a`, from 06:00.
+#[test]
+fn only_a_hold_that_a_person_can_end_beforehand_is_preventable() {
+    for (warning, empty_groups, expected) in [
+        (Warning::NewerThanSpec(String::new()), 0, "NewerVersion"),
+        (Warning::NoEncryptionConfig(Vec::new()), 0, "EncryptionKey"),
+        (Warning::Backup(BackupWarning::Faulty(Fault::BrokenObjects(1))), 2, "Faulty"),
+        (Warning::OlderThanSpec(String::new()), 1, ""),
+        (Warning::SameBackup(time("06:00")), 3, ""),
+    ] {
+        let (event, settings) = (example::event(), example::settings());
+        let mut situation = example::situation(&event, &settings, example::cluster(&["main"]));
+        situation.warnings.push(warning);
+        situation.inventory.groups[..empty_groups].iter_mut().for_each(|group| group.desired_capacity = 0);
+        let holds = decide(&situation, time("07:00"), time("07:00")).unwrap().preventable_holds;
+        assert_eq!(holds.iter().map(|(hold, _)| <&str>::from(hold)).join(" "), expected);
+    }
+}
+
 #[test]
 fn newer_backups_that_cannot_be_used_hold_a_plan() {
     /// `b 06:40 !` is a snapshot of `main-b` from 06:40 that can't be read. `x` is damaged, `?` is unread and `+` is good.
@@ -460,7 +478,7 @@ fn an_unsafe_state_store_prevents_a_plan() {
     assert_snapshot!(without(0, SPEC), @"main-a ! StateStore:BackupStore:fault:SpecMissing");
     assert_snapshot!(plan(old, |c, _| c.state_store.backup_stores[0].files.extend(["control/1/_command.json".into()])), @"StateStoreUnsafe");
     assert_snapshot!(plan(old, |c, _| c.state_store.found_in.clear()), @"StateStoreUnsafe");
-    assert_snapshot!(plan(old, |c, _| c.state_store.lost_files = Some(LostFiles { folder: c.state_store.found_in[0].clone(), may_have_versions: true })), @"StateStoreUnsafe");
+    assert_snapshot!(plan(old, |c, _| c.state_store.lost_files = Some(LostFiles { folder: c.state_store.found_in[0].clone(), may_have_versions: true, keys_folder: None })), @"StateStoreUnsafe");
     let unread = plan(old, |c, _| c.state_store.failure = Some(AwsError::transient("s3:ListBucket", "down")));
     assert!(unread.starts_with("main-a ! StateStore:Unread"), "{unread}");
 }

@@ -33,7 +33,7 @@ pub async fn run(context: Context<'_>, cluster: &ScheduledCluster, run: &mut Dai
     if is_checked {
         return false;
     }
-    keysets::note(context, name, &records.keysets(&etcd), &store).await;
+    keysets::note(context, name, &records.keysets(), &store).await;
     let created_at = main.and_then(|main| main.created_at).max(etcd.created_blank_at());
     let began_anew_at = created_at.max(unknown_restore_started_at(name, records, in_ec2));
     let sign = Sign::Changes { volumes: &in_ec2.volumes, other_created_at: in_ec2.other_created_at, began_anew_at };

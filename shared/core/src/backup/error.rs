@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Unusable;
 use super::selector::{Request, Selector};
-use super::warning::Doubtful;
+use super::warning::{self, Doubtful};
 use crate::advice::{Advice, advice};
 use crate::cluster::SnapshotState::{Archived, Completed, Pending};
 use crate::cluster::tags::tags_to_read;
@@ -15,7 +15,7 @@ use crate::error::{AwsError, Error, ErrorKind};
 use crate::format::{Truncated, sanitize, utc};
 use crate::ids::{BackupId, ClusterName, RestoreId, SnapshotId};
 use crate::shell::{Shell, ShellCommand};
-use crate::state_store::{Deletion, Files, StateStore, StateStoreWarning, Unchecked, in_other_region};
+use crate::state_store::{ArchivedFiles, Deletion, Files, StateStore, StateStoreWarning, Unchecked, in_other_region};
 
 /// Why a backup can't be found or opened. [`BackupError::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +30,8 @@ pub enum BackupError {
     NoRollback(RestoreId),
     SnapshotPending(SnapshotId),
     SnapshotArchived(SnapshotId),
+    /// The files of the backup of kops that was asked for.
+    BackupArchived(BackupId, ArchivedFiles),
     SnapshotUntagged(SnapshotId),
     SnapshotOfOtherCluster(SnapshotId),
     FileUnreadable {
@@ -78,9 +80,11 @@ impl BackupError {
             NoBackup(why) if why.is_named => ErrorKind::BackupDamaged,
             NoBackup(_) | SnapshotPending(_) | NoRollback(_) => ErrorKind::NoBackup,
             Doubtful(_) => ErrorKind::BackupDoubtful,
-            UnknownBackup(..) | SnapshotArchived(_) | SnapshotUntagged(_) | SnapshotOfOtherCluster(_) => {
-                ErrorKind::InvalidEvent
-            }
+            UnknownBackup(..)
+            | SnapshotArchived(_)
+            | BackupArchived(..)
+            | SnapshotUntagged(_)
+            | SnapshotOfOtherCluster(_) => ErrorKind::InvalidEvent,
             UnknownRestore(_) => ErrorKind::RestoreNotFound,
             DiskTooSmall(_) => ErrorKind::DiskTooSmall,
             FileDamaged { .. } => ErrorKind::BackupDamaged,
@@ -115,6 +119,9 @@ impl BackupError {
             Self::SnapshotArchived(id) => {
                 advice!("backup: {id} has failed or is archived. If it is archived, unarchive it first:")
                     .command(unarchive(id, shell))
+            }
+            Self::BackupArchived(id, files) => {
+                advice!("The backup {id} is archived in S3.").and(warning::unarchive(files, shell))
             }
             Self::SnapshotUntagged(id) => advice!(
                 "backup: {id} may only be read if a tag names its cluster, and another tag marks it as an etcd \

@@ -10,7 +10,7 @@ const NO_KUBERNETES: &str = "no_kubernetes";
 /// The names that records have for the reasons on which a decision depends.
 ///
 /// The first name of each is written. The others are those that earlier versions have stored, and must never change.
-const STORED: [(Reason, &[&str]); 5] = [
+const STORED: [(Reason, &[&str]); 6] = [
     (Reason::NoEtcdData, &["no_etcd_data", "The volume is blank: its file system has no etcd data."]),
     (Reason::NoFilesystem, &["no_filesystem", "The volume is blank: it has no filesystem."]),
     (
@@ -19,6 +19,7 @@ const STORED: [(Reason, &[&str]); 5] = [
     ),
     (Reason::Protokube, &["protokube", "The volume was set up by protokube, which kops used before etcd-manager."]),
     (Reason::Quarantined, &["quarantined"]),
+    (Reason::Archived, &["archived"]),
 ];
 
 /// Why a backup is damaged or unreadable.
@@ -39,6 +40,8 @@ pub enum Reason {
     /// It shows what etcd-manager was doing, and nothing about the volume or about a loss.
     #[error("etcd-manager had quarantined this etcd, so it may only have a part of the keys.")]
     Quarantined,
+    #[error("It is archived in S3, so it must be restored there first.")]
+    Archived,
     /// This text is only shown.
     #[error("{}", sanitize(.0))]
     Other(String),

@@ -112,9 +112,14 @@ impl Backups {
         matches!(self.known.get(&backup.id), Some(Verification::Unreadable(_)))
     }
 
-    /// Whether an attempt to read a backup has failed.
+    /// Whether S3 has refused to read it, because it is archived.
+    pub fn is_archived(&self, backup: &Backup) -> bool {
+        self.known.get(&backup.id) == Some(&Verification::Unreadable(Reason::Archived))
+    }
+
+    /// Whether an attempt to read a backup has failed, for another reason than the archive.
     pub fn has_unreadable(&self) -> bool {
-        self.known.values().any(|verification| matches!(verification, Verification::Unreadable(_)))
+        self.known.values().any(|found| matches!(found, Verification::Unreadable(why) if *why != Reason::Archived))
     }
 
     /// Finds the good backup with the newest data.

@@ -9,6 +9,7 @@ use crate::advice::{Advice, advice};
 use crate::format::{Truncated, list};
 use crate::ids::{BackupId, ClusterName};
 use crate::shell::Shell;
+use crate::state_store::{ArchivedFiles, restore_commands};
 
 /// Something that people should know about a backup. [`BackupWarning::text`] says what each one means.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +29,8 @@ pub enum BackupWarning {
     TimeOfFile,
     /// See [`Backups::lacks_snapshot_of_loss`](super::Backups::lacks_snapshot_of_loss).
     TrashcanNotTaken,
+    /// The files of a newer backup than the chosen one.
+    Archived(ArchivedFiles),
 }
 
 impl BackupWarning {
@@ -95,11 +98,18 @@ impl BackupWarning {
             )
             .topic("disaster-recovery"),
             Self::TrashcanNotTaken => back_up_first(cluster, shell),
+            Self::Archived(files) => unarchive(files, shell),
             Self::TimeOfFile => {
                 "No object shows the time of the data, so the plan has that of the file. The data may be older.".into()
             }
         }
     }
+}
+
+/// How to make an archived backup of kops readable.
+pub(super) fn unarchive(files: &ArchivedFiles, shell: &Shell) -> Advice {
+    advice!("To use the archived backup, let S3 restore it. That takes hours. Then try again:")
+        .then(restore_commands(files, shell))
 }
 
 /// The step before the restore of an emptied etcd whose volumes have no snapshot from after the loss.

@@ -208,6 +208,7 @@ fn the_spec_only_names_the_members_if_no_volume_does() {
 fn a_removed_member_does_not_count() {
     let of_main = BackupStore {
         future_written_at: None,
+        archived: Default::default(),
         is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: MAIN.into(),

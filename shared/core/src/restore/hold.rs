@@ -9,7 +9,7 @@ use crate::format::utc;
 use crate::ids::{SnapshotId, VolumeId};
 
 /// Why a plan must be read. The text follows "because".
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, strum::IntoStaticStr)]
 #[serde(rename = "SurvivingData")]
 pub enum Hold {
     /// A volume with the etcd tag or the `Name` of a member of `main`, unless it is only staged.

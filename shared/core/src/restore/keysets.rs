@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::Restore;
 use crate::backup::Accepted;
-use crate::cluster::Cluster;
 use crate::record::Record;
 use crate::state_store::{ENCRYPTION_CONFIG, Keys, ListedKeys, MissingKeysets};
 
@@ -30,24 +29,39 @@ pub struct Keysets {
     missed: BTreeSet<String>,
     /// When a person has last accepted a missing or replaced keyset.
     #[serde(default)]
-    pub accepted_at: Option<Timestamp>,
+    accepted_at: Option<Timestamp>,
+    /// When a listing has last shown that a key was overwritten, or is no longer used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    changed_at: Option<Timestamp>,
+    /// Whether it has a restore's acceptance that the stored record lacks. The restore's own entry doesn't stay for ever.
+    #[serde(skip)]
+    is_ahead: bool,
 }
 
 impl Keysets {
-    /// Forgets those from before a finished restore or an accepted deletion.
-    pub fn still_expected(self, restores: &Record<Restore>, accepted: Option<&Accepted>, etcd: &Cluster) -> Self {
-        let restored_at = restores.done().filter_map(Restore::done_at).max().max(etcd.restored_at());
-        if restored_at.max(accepted.and_then(Accepted::deleted_at)) > Some(self.noted_at) {
-            return Self { noted_at: self.noted_at, ..Self::default() };
+    /// Forgets those from before an accepted deletion. A finished restore accepts the replaced keys that its plan has shown.
+    pub fn still_expected(self, restores: &Record<Restore>, accepted: Option<&Accepted>) -> Self {
+        let noted_at = self.noted_at;
+        if accepted.and_then(Accepted::deleted_at) > Some(noted_at) {
+            return Self { noted_at, ..Self::default() };
         }
-        self
+        let later = restores.done().filter(|restore| restore.done_at() > Some(noted_at));
+        later.fold(self, |keysets, restore| {
+            let shown = restore.plan.missing_keysets().map_or_default(|missing| missing.replaced.clone());
+            match (MissingKeysets { gone: Vec::new(), replaced: shown }).if_any() {
+                Some(replaced) => {
+                    Self { noted_at, is_ahead: true, ..keysets.accepting(&replaced, restore.stage_began_at) }
+                }
+                None => keysets,
+            }
+        })
     }
 
     /// The record after a listing. `None` if that changes nothing.
     pub fn with(&self, keys: &Keys, now: Timestamp) -> Option<Self> {
         let listed = keys.listed()?;
         let missed = self.lacking_in(listed).all().filter(|name| self.folders.contains(*name)).cloned().collect();
-        let mut next = Self { missed, ..self.clone() };
+        let mut next = Self { missed, is_ahead: false, ..self.clone() };
         next.missed.extend(self.missed.iter().filter(|name| !keys.show(name)).cloned());
         next.folders.retain(|name| next.missed.contains(name) || !keys.show(name));
         next.etags.retain(|name, _| next.folders.contains(name));
@@ -56,7 +70,21 @@ impl Keysets {
                 next.etags.insert(name.clone(), etag.clone());
             }
         }
+        if self.etags.iter().any(|(name, etag)| next.etags.get(name) != Some(etag)) {
+            next.changed_at = Some(now);
+        }
         (next != *self).then_some(Self { noted_at: now, ..next })
+    }
+
+    /// The keysets that have another key in the `next` record, although no listing has missed them.
+    pub fn overwritten_in(&self, next: &Self) -> Vec<&String> {
+        let is_overwritten = |(name, old): &(&String, &String)| next.etags.get(*name).is_some_and(|new| new != *old);
+        self.etags.iter().filter(is_overwritten).map(|(name, _)| name).collect()
+    }
+
+    /// When the cluster has last given up a key, as far as this record shows.
+    pub fn last_change(&self) -> Option<Timestamp> {
+        self.changed_at.max(self.accepted_at)
     }
 
     /// The keysets that a listing lacks. If it has no private key at all, [`check_boot`] says so.
@@ -159,6 +187,35 @@ mod tests {
             assert_eq!(missing_after(Keysets::default(), listings), expected, "{listings}");
         }
         assert_eq!(Keysets::default().with(&Keys::NoStateStore, Timestamp::MAX), None);
+    }
+
+    #[test]
+    fn a_key_that_is_given_up_is_a_change_and_an_overwritten_one_is_news() {
+        for (listings, is_change, overwritten) in [
+            ("a1, a1 b1", false, ""),
+            ("a1 b1, a1 b2", true, "b"),
+            ("a1 E1, a2 E2", true, "a secrets/encryptionconfig"),
+            ("a1 E1, a1", true, ""),
+            ("a1 E1, a1 E?", false, ""),
+            ("a1 b1, a1", false, ""),
+            ("a1 b1, a1, a1 b2", false, ""),
+            ("a1 b1, a1, a1 b1", false, ""),
+        ] {
+            let (mut before, mut known) = (Keysets::default(), Keysets::default());
+            for files in listings.split(',') {
+                before = known.clone();
+                known = known.with(&listed(files), Timestamp::MAX).unwrap_or(known);
+            }
+            let found = (known.last_change().is_some(), before.overwritten_in(&known).into_iter().join(" "));
+            assert_eq!(found, (is_change, overwritten.to_owned()), "{listings}");
+        }
+    }
+
+    #[test]
+    fn what_a_restore_has_accepted_is_stored_once() {
+        let stored = Keysets::default().with(&listed("a1"), Timestamp::MIN).unwrap();
+        let next = Keysets { is_ahead: true, ..stored }.with(&listed("a1"), Timestamp::MAX).unwrap();
+        assert_eq!((next.noted_at, next.with(&listed("a1"), Timestamp::MAX)), (Timestamp::MAX, None));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::format::Truncated;
 use crate::ids::{ClusterName, EtcdClusterName, InstanceId, MemberKey, RestoreId, SnapshotId, VolumeId};
 use crate::record::Record;
 use crate::state::ClusterState;
-use crate::state_store::Unchecked;
+use crate::state_store::{MissingKeysets, Unchecked};
 
 /// What a restore will do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +47,9 @@ pub struct Plan {
     /// The first reason why a person should read the plan. With `None`, a restore may begin without a question.
     #[serde(rename = "surviving_data")]
     pub hold: Option<Hold>,
+    /// The holds that a person can end before the cluster is lost, each with the warning that causes it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preventable_holds: Vec<(Hold, Warning)>,
     /// Whether an old volume may have newer data than any backup.
     #[serde(default)]
     pub has_old_data: bool,
@@ -140,6 +143,14 @@ impl Plan {
     /// What is in the backup. `None` if volumes are copied.
     pub fn metadata(&self) -> Option<&BackupMetadata> {
         self.data.as_ref().map(|data| &data.metadata)
+    }
+
+    /// The keysets that it has shown as missing or replaced.
+    pub fn missing_keysets(&self) -> Option<&MissingKeysets> {
+        self.warnings.iter().find_map(|warning| match warning {
+            Warning::KeysetsMissing(missing) => Some(missing),
+            _ => None,
+        })
     }
 
     pub fn members_of(&self, name: &EtcdClusterName) -> impl Iterator<Item = (&MemberKey, &Replacement)> {

@@ -11,6 +11,7 @@ use jiff::civil::Date;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::error::ArchivedFiles;
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::cluster::{CLOCK_SKEW_MAX, Volume};
@@ -50,6 +51,8 @@ pub struct BackupStore {
     pub location: S3Prefix,
     /// The paths of the files in it.
     pub files: BTreeSet<String>,
+    /// Those of them that are in a storage class such as `GLACIER`. S3 may have restored a copy for some days.
+    pub archived: BTreeSet<String>,
     /// When S3 got [`CREATED`].
     pub created_at: Option<Timestamp>,
     /// When S3 got the latest of the backups whose name is in the future.
@@ -68,6 +71,12 @@ pub struct KopsBackup {
     pub id: BackupId,
     /// The time in its name, by the clock of the node that wrote it.
     pub at: Timestamp,
+}
+
+impl KopsBackup {
+    fn named(name: &str) -> Option<Self> {
+        Some(Self { at: time_of_kops_backup(name)?, id: BackupId::Kops(name.into()) })
+    }
 }
 
 /// A reason why an etcd cluster may lose its data.
@@ -124,7 +133,7 @@ impl BackupStore {
 
     /// Whether it has kops's file, and none of etcd-manager's.
     pub fn is_unused(&self) -> bool {
-        self.files.contains(SPEC) && !self.files.contains(CREATED) && self.backups().next().is_none()
+        self.files.contains(SPEC) && !self.files.contains(CREATED) && self.described().next().is_none()
     }
 
     /// Whether kops has just created these volumes, and etcd-manager hasn't started this etcd cluster yet.
@@ -135,22 +144,36 @@ impl BackupStore {
         !self.files.contains(CREATED) && created_at.is_some_and(|at| now <= at + FIRST_START_WITHIN)
     }
 
-    /// The complete backups. The newest is last.
+    /// The backups that have both their files. The newest is last.
     pub fn backups(&self) -> impl DoubleEndedIterator<Item = KopsBackup> {
-        self.files.iter().filter_map(|file| {
-            let name = file.strip_suffix(BACKUP)?;
-            Some(KopsBackup { at: time_of_kops_backup(name)?, id: BackupId::Kops(name.into()) })
-        })
+        self.described().filter_map(|name| self.whole(name))
     }
 
-    /// The days, in UTC, of which it has a backup with both its files.
+    /// The names of the backups that etcd-manager has completed. A lifecycle rule may have deleted their data since.
+    fn described(&self) -> impl DoubleEndedIterator<Item = &str> {
+        self.files.iter().filter_map(|file| file.strip_suffix(BACKUP))
+    }
+
+    fn whole(&self, name: &str) -> Option<KopsBackup> {
+        KopsBackup::named(name).filter(|_| self.files.contains(&[name, BACKUP_DATA].concat()))
+    }
+
+    /// The days, in UTC, of its backups.
     pub fn days(&self) -> BTreeSet<Date> {
-        let names = self.files.iter().filter_map(|file| file.strip_suffix(BACKUP));
         // A name begins with its day, and most days have many backups.
-        let by_day = names.chunk_by(|name| name.get(..10));
-        let complete =
-            |name: &str| time_of_kops_backup(name).filter(|_| self.files.contains(&format!("{name}{BACKUP_DATA}")));
-        by_day.into_iter().filter_map(|(_, mut names)| names.find_map(complete)).map(day_of).collect()
+        let by_day = self.described().chunk_by(|name| name.get(..10));
+        let firsts = by_day.into_iter().filter_map(|(_, mut names)| names.find_map(|name| self.whole(name)));
+        firsts.map(|backup| day_of(backup.at)).collect()
+    }
+
+    /// The files of a backup that are in an archive.
+    pub fn archived_files(&self, backup: &BackupId) -> ArchivedFiles {
+        let files = [BACKUP_DATA, BACKUP].map(|file| format!("{backup}{file}"));
+        files
+            .into_iter()
+            .filter(|file| self.archived.contains(file))
+            .map(|file| (self.location.clone(), file))
+            .collect()
     }
 
     /// The newest backup. Those with a future time in their name are skipped.
@@ -165,7 +188,8 @@ impl BackupStore {
     pub fn problems(&self, may_run_kops: bool, awaits_start: bool, now: Timestamp) -> Vec<BackupStoreProblem> {
         let commands: Vec<String> =
             self.files.iter().filter(|file| file.ends_with(COMMAND)).take(COMMANDS_MAX).cloned().collect();
-        let newest_backup = self.newest_backup(now);
+        // The repair only needs a backup's description.
+        let newest_backup = self.described().filter_map(KopsBackup::named).rfind(|one| one.at <= now + CLOCK_SKEW_MAX);
         let missing = match (self.files.contains(CREATED), self.files.contains(SPEC)) {
             (true, true) => self.is_spec_invalid.then_some(Flaw::SpecInvalid),
             (false, true) => (!awaits_start).then_some(Flaw::CreatedMissing),
@@ -379,6 +403,7 @@ mod tests {
         ];
         BackupStore {
             future_written_at: None,
+            archived: Default::default(),
             is_spec_invalid: false,
             cluster: "k8s.mycompany.tld".into(),
             etcd_cluster: "main".into(),
@@ -417,6 +442,15 @@ mod tests {
 
     fn lose(files: &[&str]) -> String {
         after(|store| store.files.retain(|file| !files.contains(&file.as_str())))
+    }
+
+    #[test]
+    fn only_a_backup_with_both_files_counts() {
+        let mut store = healthy();
+        store.files.insert("2026-11-01T00:00:12Z-000001/_etcd_backup.meta".to_owned());
+        assert_eq!((store.backups().count(), store.days().len()), (2, 1));
+        store.files.retain(|file| !file.ends_with(BACKUP_DATA) && file != CREATED);
+        assert_eq!((store.backups().count(), store.is_unused()), (0, false));
     }
 
     #[test]

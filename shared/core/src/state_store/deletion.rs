@@ -16,6 +16,9 @@ pub struct LostFiles {
     pub folder: S3Prefix,
     /// Only false if its bucket is known to keep no versions.
     pub may_have_versions: bool,
+    /// Where kops's spec has the private keys, if that isn't the usual place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys_folder: Option<S3Prefix>,
 }
 
 /// What is left of a cluster that has neither a volume of `main` nor an autoscaling group of control-plane nodes.
@@ -40,7 +43,7 @@ pub enum Files {
 impl LostFiles {
     /// How to get the files back.
     pub fn next_step(&self) -> String {
-        let bucket = &self.folder.bucket;
+        let bucket = &self.keys_folder.as_ref().unwrap_or(&self.folder).bucket;
         if self.may_have_versions {
             format!(
                 "Bring the files back from the versions in the bucket {bucket}. Don't run kops create first, because it \

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_store::{BACKUPS, BackupStoreProblem};
 use super::deletion::LostFiles;
-use super::keys::{ENCRYPTION_CONFIG, MissingKeysets};
+use super::keys::{ENCRYPTION_CONFIG, MissingKeysets, PRIVATE_KEYS};
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::error::AwsError;
@@ -14,6 +14,15 @@ use crate::shell::{Shell, ShellCommand};
 
 /// Files in a storage class such as `GLACIER`, each with its folder.
 pub type ArchivedFiles = Truncated<(S3Prefix, String), 20>;
+
+/// The commands that make archived files readable for a week.
+pub fn restore_commands(files: &ArchivedFiles, shell: &Shell) -> Advice {
+    let command = |(folder, file): &(S3Prefix, String)| {
+        let restore = shell.s3("s3api restore-object").option("--bucket", &folder.bucket);
+        restore.option("--key", format!("{}{file}", folder.prefix)).words("--restore-request Days=7")
+    };
+    files.lines(command).into()
+}
 
 /// Why new control-plane nodes can't boot, or why etcd-manager would empty or overwrite their etcd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -40,20 +49,19 @@ impl StateStoreError {
                 list(stores)
             ),
             Self::Several(stores) => advice!(
-                "Several state stores have files of {cluster}: {}. Name only the right one, with --state and --local.",
+                "Several state stores have files of {cluster}: {}. If you are moving the state store, the nodes need the \
+                 old one until the spec no longer names it, not even in a backupStore, and all control-plane nodes have \
+                 been replaced since. Only then remove the old copy of the cluster's folder, or remove the old bucket \
+                 from the stack's parameter StateStore. To restore before that, name \
+                 only the right one, with --state and --local.",
                 list(stores)
-            ),
+            )
+            .topic("deploy"),
             Self::FilesArchived(files) => advice!(
                 "New control-plane nodes can't read private keys or control files of {cluster}, because they are in \
                  the storage class GLACIER or DEEP_ARCHIVE. Restore the files from the archive, which takes hours:"
             )
-            .then(files.lines(|(folder, file)| {
-                shell
-                    .s3("s3api restore-object")
-                    .option("--bucket", &folder.bucket)
-                    .option("--key", format!("{}{file}", folder.prefix))
-                    .words("--restore-request Days=7")
-            }))
+            .then(restore_commands(files, shell))
             .then("When they are back, change their storage class:")
             .then(files.lines(|(folder, file)| {
                 let url = format!("{}/{file}", folder.url());
@@ -62,7 +70,7 @@ impl StateStoreError {
             Self::NoPrivateKeys(lost) => advice!(
                 "The state store has no private keys of {cluster} in {}, so new control-plane nodes can't boot. \
                  {}",
-                lost.folder.join("pki/private"),
+                lost.keys_folder.clone().unwrap_or_else(|| lost.folder.join(PRIVATE_KEYS)),
                 lost.next_step()
             ),
             Self::BackupStore(problem) => Advice::from(problem.message()).and(problem.next_step(shell)),

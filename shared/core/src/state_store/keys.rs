@@ -12,6 +12,8 @@ use crate::format::{sanitize, short_list};
 
 /// The only file of a keyset that kops reads since 1.18. Older clusters have `*.key` files beside it.
 pub const KEYSET: &str = "/keyset.yaml";
+/// The usual folder of the keysets, in that of the cluster.
+pub const PRIVATE_KEYS: &str = "pki/private";
 /// The file with the keys that encrypt Secrets. It counts as a keyset with this name.
 pub const ENCRYPTION_CONFIG: &str = "secrets/encryptionconfig";
 

@@ -6,6 +6,7 @@ use jiff::SignedDuration;
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::{Error, alias_limits, budget, options};
 
+use super::S3Prefix;
 use crate::cluster::tags::Tags;
 use crate::format::sanitize;
 use crate::ids::{EtcdClusterName, MemberKey, is_valid_name};
@@ -17,6 +18,8 @@ pub struct Spec {
     /// The URL of the cluster's folder in the state store for which kops wrote the spec.
     #[serde(default, deserialize_with = "non_empty")]
     pub config_base: Option<String>,
+    #[serde(default, deserialize_with = "non_empty")]
+    key_store: Option<String>,
     #[serde(default, deserialize_with = "non_empty")]
     secret_store: Option<String>,
     /// For example `1.34.3`. It may also be a URL.
@@ -190,13 +193,33 @@ impl Spec {
         self.encryption_config || self.api_server.as_ref().is_some_and(|api| api.encryption_provider_config.is_some())
     }
 
-    /// Whether control-plane nodes get those keys from the folder `secrets` of the cluster.
+    /// Whether control-plane nodes get those keys from the secret store.
     pub fn needs_encryption_config(&self) -> bool {
-        let is_usual = |url: &String| {
-            let parent = url.trim_end_matches('/').strip_suffix("/secrets");
-            parent == self.config_base.as_deref().map(|base| base.trim_end_matches('/'))
-        };
-        self.encryption_config && self.secret_store.as_ref().is_none_or(is_usual)
+        self.encryption_config
+    }
+
+    /// The folder of the cluster's keys. `home` is the folder in which this spec was found.
+    ///
+    /// # Errors
+    ///
+    /// Its URL, if it isn't in S3.
+    pub fn key_store(&self, home: &S3Prefix) -> Result<S3Prefix, &str> {
+        self.key_store.as_ref().map_or(Ok(home.join("pki")), |url| self.locate(url, home))
+    }
+
+    /// Like [`Self::key_store`], for its secrets.
+    pub fn secret_store(&self, home: &S3Prefix) -> Result<S3Prefix, &str> {
+        self.secret_store.as_ref().map_or(Ok(home.join("secrets")), |url| self.locate(url, home))
+    }
+
+    /// A folder within `configBase` is looked for in `home`, because a replica must have its own copy.
+    fn locate<'a>(&self, url: &'a str, home: &S3Prefix) -> Result<S3Prefix, &'a str> {
+        let base = self.config_base.as_deref().map(|base| base.trim_end_matches('/'));
+        match base.and_then(|base| url.strip_prefix(base)?.strip_prefix('/')) {
+            Some(path) => S3Prefix::parse(&format!("{}/{path}", home.url())),
+            None => S3Prefix::parse(url),
+        }
+        .ok_or(url)
     }
 
     pub fn etcd_cluster(&self, name: &EtcdClusterName) -> Option<&EtcdClusterSpec> {
@@ -240,7 +263,7 @@ impl EtcdClusterSpec {
             Some(text) => text.parse().ok(),
         };
         let in_days = self.manager.as_ref().and_then(|manager| manager.backup_retention_days);
-        let daily = read("ETCD_MANAGER_DAILY_BACKUPS_RETENTION", in_days.unwrap_or(365))?;
+        let daily = read("ETCD_MANAGER_DAILY_BACKUPS_RETENTION", in_days.unwrap_or(2 * 365))?;
         // Go's durations end at 292 years.
         Some(daily.max(read("ETCD_MANAGER_HOURLY_BACKUPS_RETENTION", 7)?)).filter(|kept| *kept <= days(292 * 365))
     }
@@ -298,7 +321,7 @@ spec:
         let env =
             |name: &str, value: &str| format!("{{name: ETCD_MANAGER_{name}_BACKUPS_RETENTION, value: '{value}'}}");
         for (days, variables, expected) in [
-            ("", String::new(), Some(365)),
+            ("", String::new(), Some(730)),
             ("35", String::new(), Some(35)),
             ("3", String::new(), Some(7)),
             ("3", env("HOURLY", "48h"), Some(3)),
@@ -312,6 +335,23 @@ spec:
             let manager = format!("{{backupRetentionDays: {days}, env: [{variables}], other: [");
             let spec = Spec::parse(SPEC.replace("{env: [", &manager).as_bytes()).unwrap();
             assert_eq!(spec.main().unwrap().backup_retention().map(|it| it.as_hours() / 24), expected, "{manager}");
+        }
+    }
+
+    #[test]
+    fn only_keys_outside_the_config_base_are_looked_for_elsewhere() {
+        let home = S3Prefix::parse("s3://replica/k8s").unwrap();
+        for (named, expected) in [
+            (None, "s3://replica/k8s/pki"),
+            (Some("s3://state/k8s/pki"), "s3://replica/k8s/pki"),
+            (Some("s3://state/k8s/own/"), "s3://replica/k8s/own"),
+            (Some("s3://state/k8s-keys/pki"), "s3://state/k8s-keys/pki"),
+            (Some("s3://keys/k8s"), "s3://keys/k8s"),
+            (Some("vault://vault/k8s"), "vault://vault/k8s"),
+        ] {
+            let (config_base, key_store) = (Some("s3://state/k8s/".to_owned()), named.map(str::to_owned));
+            let spec = Spec { config_base, key_store, ..Spec::default() };
+            assert_eq!(spec.key_store(&home).map_or_else(str::to_owned, |folder| folder.url()), expected);
         }
     }
 
