@@ -430,7 +430,8 @@ def test_looking_at_a_wiped_cluster_does_not_end_its_incident_but_accept_does(aw
     # With a backup in the state store, the cluster is found, and the plan is refused because it was deleted.
     aws.boto("s3").put_object(**keys, Body=b"secret")
     backup = cluster.file_in(STORE, "backups/etcd/main/2026-11-01T00:00:00Z-000001/_etcd_backup.meta")
-    aws.boto("s3").put_object(**backup, Body=b"{}")
+    for key in backup["Key"], backup["Key"].replace("_etcd_backup.meta", "etcd.backup.gz"):
+        aws.boto("s3").put_object(**{**backup, "Key": key}, Body=b"{}")
     assert stack.run(minutes=30) == [f"CRITICAL: cluster was deleted for {NAME}"]
     assert offered(stack.text) == ["accept"] and "etcd-backup=off" in stack.text
     assert "was deleted" in aws.command("restore", NAME, "--dry-run").stderr

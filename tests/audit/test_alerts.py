@@ -507,7 +507,8 @@ def test_a_denied_record_loses_no_alert(aws, cluster, operation):
     for event in (CHANGES, SCHEDULED_EVENT):
         assert ("Alerts may be repeated" in aws.invoke("audit", event)["text"]) == (event == CHANGES)
         aws.advance(minutes=45)
-    assert [message["subject"].startswith(LOST) for message in aws.messages] == [True, True]
+    critical = [message["subject"] for message in aws.messages if not message["subject"].startswith("WARNING")]
+    assert [subject.startswith(LOST) for subject in critical] == [True, True]
 
 
 def test_an_unreadable_record_is_replaced(aws, stack, cluster):

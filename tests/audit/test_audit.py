@@ -503,7 +503,9 @@ def test_the_snapshots_of_the_root_volume_of_a_replaced_control_plane_node_are_c
     aws.advance(hours=3)
     aws.boto("ec2").terminate_instances(InstanceIds=cluster.control_plane_nodes)
     aws.advance(minutes=5)
-    assert aws.invoke("audit", {})["orphaned_snapshots"]["count"] == len(snapshots_of(aws, root, since="")) > 0
+    audit = aws.invoke("audit", {}, settings={"DELETE_ROOT_SNAPSHOTS": "false"})
+    assert audit["orphaned_snapshots"]["count"] == len(snapshots_of(aws, root, since="")) > 0
+    assert aws.invoke("audit", {})["orphaned_snapshots"]["count"] == 0, "the stack deletes them itself"
 
 
 def test_the_target_tags_on_the_page_on_costs_leave_root_volumes_alone(aws):

@@ -56,7 +56,7 @@ def test_mondays_report_has_the_week(aws):
     asked = aws.command("report", "--from", "2026-11-16", "--to", "2026-11-22").stdout
     assert all(line in report for line in asked.splitlines() if not line.startswith("Account "))
     aws.invoke("audit", SCHEDULED_EVENT)
-    assert subjects(aws).count(f"{WEEKLY}: NOT good") == 1 and len(report) < 1100
+    assert subjects(aws).count(f"{WEEKLY}: NOT good") == 1 and len(report) < 1300
 
 
 def test_a_deleted_topic_is_critical_until_it_is_created_again(aws, stack):

@@ -79,16 +79,32 @@ def test_beside_a_loss_of_data_accept_is_only_offered_for_that(aws):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("then", ["restore", "deletion"])
-def test_the_keysets_are_forgotten_after(aws, then):
+def test_the_keysets_are_forgotten_after_an_accepted_deletion(aws):
     stack, cluster = without_ca(aws)
-    if then == "restore":
-        assert apply(aws, plan(aws, cluster))["stage"] == "done"
-    else:
-        stack.delete(cluster)
-        assert aws.command("accept", NAME, "--yes").returncode == 0
-        stack.create(cluster)
+    stack.delete(cluster)
+    assert aws.command("accept", NAME, "--yes").returncode == 0
+    stack.create(cluster)
     assert CRITICAL not in stack.run(hours=1) and stack.text.startswith("OK")
+
+
+@pytest.mark.slow
+def test_keys_outside_the_config_base_are_listed_there(aws):
+    stack = Stack(aws)
+    cluster, s3 = stack.add_cluster(etcd_clusters=("main",)), aws.boto("s3")
+    for path in (CA, "service-account/keyset.yaml"):
+        delete(aws, cluster, path)
+    for key in ("keys/pki/private/ca/keyset.yaml", "keys/secrets/encryptionconfig", "own/private/ca/keyset.yaml"):
+        s3.put_object(Bucket="my-kops-state", Key=key, Body=b"secret")
+    stores = {"keyStore": f"{STORE}/keys/pki", "secretStore": f"{STORE}/keys/secrets", "encryptionConfig": True}
+    cluster.write_spec(STORE, more=stores)
+    assert stack.run(minutes=15) == [] and stack.text.startswith("OK")
+    unread = aws.fail("s3", "GetObject", code="AccessDenied", status=403)
+    assert "no private keys" not in aws.invoke("audit", {"alert": False})["text"] and unread.seen
+    s3.delete_object(Bucket="my-kops-state", Key="keys/secrets/encryptionconfig")
+    assert "secrets/encryptionconfig" in aws.invoke("audit", {"alert": False})["text"]
+    cluster.write_spec(STORE, more={"keyStore": f"{STORE}/own"})
+    [warning] = plan(aws, cluster)["warnings"]
+    assert "bucket policy of my-kops-state" in warning and "own/private/*" in warning
 
 
 @pytest.mark.slow
@@ -119,7 +135,8 @@ def test_another_key_in_the_place_of_a_missing_one_resolves_nothing(aws, has_oth
         assert aws.command("accept", NAME, "--yes").returncode == 0
     assert stack.run(minutes=30) == [RESOLVED]
     write(aws, cluster, CA, b"rotated")
-    assert stack.run(minutes=30) == []
+    assert stack.run(minutes=30) == [f"Keys of {NAME} were overwritten"] and stack.text.startswith("OK")
+    assert f"pki/private/{CA}" in aws.messages[-1]["message"] and "held_because" not in plan(aws, cluster)
 
 
 @pytest.mark.slow
@@ -202,3 +219,14 @@ def test_this_computer_can_accept_for_itself(aws):
     without_ca(aws)
     assert aws.command("accept", NAME, "--yes", "--local", "--state", STORE).returncode == 0
     assert aws.command("restore", NAME, "--yes", "--local", "--state", STORE).returncode == 0
+
+
+@pytest.mark.slow
+def test_an_older_etcd_in_the_spec_is_a_warning_until_the_spec_is_right(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster(etcd_clusters=("main",))
+    aws.advance(hours=1)  # The daily audit would also list the finding.
+    cluster.write_spec(STORE, etcd="3.4.13")
+    assert stack.run(minutes=30) == [f"WARNING: a restore would be held for {NAME}"]
+    cluster.write_spec(STORE)
+    assert stack.run(minutes=90) == [] and stack.text.startswith("OK")

@@ -3,6 +3,7 @@
 SEEDS=30 .venv/bin/python -m pytest -n 2 tests/audit/test_kops_retention.py
 """
 
+import json
 import os
 import random
 from datetime import timedelta
@@ -11,7 +12,9 @@ import pytest
 
 from harness.cases import cases
 from harness.kops_backups import KopsBackups
+from harness.lambda_runtime import FunctionError
 from harness.programs import require
+from harness.restore_helpers import ask, plan
 from harness.shell import blocks, run_bash
 from harness.stack import STORE, Stack, report
 
@@ -44,18 +47,55 @@ def test_a_script_that_deletes_most_days_is_critical_once_and_ends_when_they_are
     assert stack.run(minutes=30) == [f"RESOLVED: kops's backups are being deleted for {NAME}"]
 
 
-@pytest.mark.parametrize("change", cases(["lower"], ["moved"]))
-def test_these_are_no_loss(aws, change):
+def test_a_lower_retention_is_a_warning_until_a_person_accepts_the_days_that_were_shown(aws):
     stack, cluster, backups = with_40_days(aws)
-    if change == "lower":
-        cluster.write_spec(STORE, retention_days=10)
-        backups.thin_out(10)
-    else:
-        cluster.write_spec(STORE, retention_days=90, backup_store=f"{STORE}/{NAME}/new/backups/etcd")
+    aws.boto("s3").put_bucket_versioning(Bucket="my-kops-state", VersioningConfiguration={"Status": "Enabled"})
+    cluster.write_spec(STORE, retention_days=9)
+    assert stack.run(minutes=30, only=("audit",)) == [f"WARNING: a lower retention deletes backups for {NAME}"]
+    shown = ask(aws, cluster, "accept")
+    assert "31 days: 2026-10-14 to 2026-11-13" in shown["summary"]
+    backups.delete(lambda at: at.day == 18)
+    assert "changed again" in str(pytest.raises(FunctionError, aws.invoke, "restore", shown["next_event"]).value)
+    assert "2026-11-18" in aws.command("accept", NAME, "--yes").stdout + aws.messages[-1]["message"]
+    backups.thin_out(9)
+    assert stack.run(minutes=30, only=("audit",)) == [] and "retention_wrong" not in stack.text
+    versions = aws.boto("s3").list_object_versions(Bucket="my-kops-state", Prefix=f"{NAME}/backups/etcd/main/2026-11-0")
+    assert not versions.get("Versions") and not versions.get("DeleteMarkers")
 
-    subjects = stack.run(hours=1, only=("audit",))
-    assert "retention_wrong" not in {finding["kind"] for audit in stack.audits for finding in audit["findings"]}
-    assert subjects.count(f"A lower retention for {NAME}") == (change == "lower")
+
+@pytest.mark.slow
+def test_archived_backups_hold_nothing_and_can_be_restored(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    cluster.back_up_by_kops(STORE)
+    s3, files = aws.boto("s3"), [file for _, file in KopsBackups(aws, cluster, STORE).files()]
+    for file in files:
+        s3.put_object(**file, Body=s3.get_object(**file)["Body"].read(), StorageClass="GLACIER")
+    aws.advance(hours=2)
+    assert stack.run(minutes=15) == [] and stack.text.startswith("OK")
+    listed = ask(aws, cluster, "list")
+    [old] = [one for one in listed["backups"] if one["archived"]]
+    assert "archived" in listed["text"]
+    cluster.lose_volumes()
+    assert "held_because" not in plan(aws, cluster)
+    for named in ({"backup": old["id"]}, {"at": old["at"]}):
+        refusal = pytest.raises(FunctionError, plan, aws, cluster, **named).value.message
+        assert refusal.count("restore-object") == 2 and "--copy" not in refusal
+    for file in files:
+        s3.restore_object(**file, RestoreRequest={"Days": 7})
+    assert plan(aws, cluster, backup=old["id"])["backup"]["id"] == old["id"]
+
+
+@pytest.mark.slow
+def test_a_moved_state_store_is_only_refused(aws):
+    stack = Stack(aws)
+    cluster = stack.add_cluster()
+    cluster.write_control_files("old-state")
+    cluster.back_up_by_kops("s3://old-state")
+    aws.settings["STATE_STORE"] = f"s3://old-state,{STORE}"
+    aws.advance(hours=1)
+    assert stack.run(minutes=30, only=("audit",)) == [f"CRITICAL: state store unsafe for {NAME}"]
+    assert "backups_stopped" not in stack.text and "remove the old bucket" in stack.text
 
 
 class World:
@@ -86,7 +126,7 @@ class World:
                 self.backups.thin_out(self.on_nodes)
                 self.has_expired |= bool(promised - self.backups.days())
         texts = [f"{one['subject']}\n{one['message']}" for one in self.aws.messages[earlier:]]
-        texts = [text for text in texts if "kops's" in text and "its spec keeps" in text or "lower retention" in text]
+        texts = [text for text in texts if "kops's" in text and "its spec keeps" in text or "ower retention" in text]
         self.log += texts
         return "\n".join(texts)
 
@@ -102,7 +142,8 @@ class World:
         told = self.audits()
         self.check("has lost kops's backups" not in told, "a false loss")
         self.check("go too early" not in told or self.has_expired, "a false warning")
-        self.check(told.count("A lower retention") == notices, "not one notice for each lower retention")
+        self.check(told.count("A lower retention") <= notices, "a notice without a lower retention")
+        return told
 
     def pass_time(self):
         self.aws.advance(hours=self.chance.choice([5, 16, 23, 47, 120]))
@@ -111,9 +152,26 @@ class World:
     def change_retention(self):
         before, self.in_spec = self.in_spec, self.chance.choice([8, 12, 20])
         self.cluster.write_spec(STORE, retention_days=self.in_spec)
+        first = (self.aws.now + timedelta(hours=3) - timedelta(days=before)).date()
+        at_risk = {day for day in self.backups.days() - self.promised(hours=0) if day > first}
         if self.is_parked or self.chance.random() < 0.5:
             self.on_nodes = self.in_spec
-        self.expect_no_loss(notices=self.in_spec < before)
+        told = self.expect_no_loss(notices=self.in_spec < before)
+        self.check(("ower retention" in told) == (self.in_spec < before), "not one message for a lower retention")
+        self.check("WARNING: a lower retention" in told or not at_risk, f"no warning for {at_risk}")
+        if "WARNING: a lower retention" in told:
+            self.accept()
+
+    def accept(self):
+        """The ledger's side of `accept`, which would read the empty backups."""
+        table, key = {"TableName": "restores"}, {"cluster": {"S": f"{NAME}/days"}}
+        lost = {"gone": [], "at_risk": [], "retention": f"PT{self.in_spec * 24}H"}
+        record = json.dumps({"format": 1, "entries": [{"at": f"{self.aws.now:%FT%TZ}", "lost": lost}]})
+        self.aws.boto("dynamodb").put_item(**table, Item=key | {"record": {"S": record}})
+        # A warning is only news again after a day without it.
+        self.expect_no_loss()
+        self.aws.advance(hours=24)
+        self.expect_no_loss()
 
     def replace_nodes(self):
         self.on_nodes = self.in_spec

@@ -48,7 +48,7 @@ def shrink(cluster, members="a"):
 
 def remove_tags(aws, cluster, members):
     """With the command on the page."""
-    [untag] = [block for block in blocks(PAGE) if "delete-tags" in block]
+    [untag] = blocks("docs/runbooks/one-lost-member.md", "Take a volume out of the cluster")
     for member, id in cluster.volumes.items():
         if member[-1] in members:
             run_bash(aws, untag.replace("vol-0123456789abcdef0", id))

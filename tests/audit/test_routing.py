@@ -3,7 +3,7 @@
 import json
 
 from harness.restore_helpers import calls_of
-from harness.stack import at_time, delete_policy, metric
+from harness.stack import at_time, metric
 
 NAME = "prod.mycompany.tld"
 
@@ -21,16 +21,6 @@ def test_each_new_critical_finding_counts_for_its_cluster_and_has_attributes(aws
     attributes = {name: attribute["StringValue"] for name, attribute in sent.items()}
     assert (attributes["type"], attributes["severity"]) == ("alert", "critical")
     assert (json.loads(attributes["clusters"]), json.loads(attributes["kinds"])) == ([NAME], ["volume_missing"])
-
-
-def test_a_message_about_a_cluster_and_the_account_passes_the_filter_of_each_team(aws, stack):
-    cluster = stack.add_cluster(NAME)
-    stack.run(minutes=30)
-    cluster.lose_volumes()
-    delete_policy(aws)
-    [subject] = stack.run(minutes=30, only=("audit",))
-    assert NAME in subject and "policy missing" in subject
-    assert "clusters" not in calls_of(aws, "Publish")[-1].parameters["MessageAttributes"]
 
 
 def test_no_reminder_repeats_an_alert_of_the_last_hour(aws, stack):

@@ -126,10 +126,13 @@ impl<'a> Decision<'a> {
         let (symptoms, reminders) =
             (self.listed(), Reminders { context: &self.context, event: &self.invocation.event });
         // A call that fails temporarily is no finding. If it went on failing, nobody would ever hear of it.
-        if !symptoms.iter().all(|one| reminders.was_just_sent(one)) || unchecked::has_failed_call(&self.context) {
-            let is_reminder = text::worst(&symptoms).all(|finding| reminders.was_sent(finding));
-            let findings = rules::joined(&symptoms, &self.results.verdicts);
-            self.messages.push(messages::alert(&self.audit, &findings, is_reminder, self.invocation));
+        let has_failed_call = unchecked::has_failed_call(&self.context);
+        for own in messages::by_message(symptoms).into_iter().pad_using(1, |_| Vec::new()) {
+            if !own.iter().all(|one| reminders.was_just_sent(one)) || has_failed_call {
+                let is_reminder = text::worst(&own).all(|finding| reminders.was_sent(finding));
+                let findings = rules::joined(&own, &self.results.verdicts);
+                self.messages.push(messages::alert(&self.audit, &findings, is_reminder, self.invocation));
+            }
         }
     }
 
@@ -160,11 +163,11 @@ impl<'a> Decision<'a> {
         symptoms.collect()
     }
 
-    /// Adds one message with these symptoms, if there are any.
+    /// Adds the messages with these symptoms.
     fn tell_symptoms(&mut self, symptoms: Vec<Finding>) {
-        let findings = rules::joined(&symptoms, &self.results.verdicts);
-        if !findings.is_empty() {
-            self.told.insert(self.messages.len(), symptoms);
+        for own in messages::by_message(symptoms) {
+            let findings = rules::joined(&own, &self.results.verdicts);
+            self.told.insert(self.messages.len(), own);
             self.messages.push(messages::alert(&self.audit, &findings, false, self.invocation));
         }
     }
@@ -217,7 +220,8 @@ impl<'a> Decision<'a> {
                 own.is_sent |= *number < outcomes.published;
             }
         }
-        journal::changes(&self.context, &self.results, &incidents, stored)
+        let is_saved = outcomes.failure.is_none() && !outcomes.unsaved.contains_key(&None);
+        journal::changes(&self.context, &self.results, &incidents, stored, is_saved)
     }
 
     /// The response, and the lines with the metrics of this time.

@@ -6,13 +6,14 @@ mod data;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use etcd_backup_core::cluster::{ResourceTags, Snapshot, Volume};
+use etcd_backup_core::dlm::clean_up::CleanUp;
 use etcd_backup_core::dlm::{Orphan, SnapshotSchedule, duplicate_keys};
 use etcd_backup_core::ids::{ClusterName, MemberKey, SnapshotId, VolumeId};
 use etcd_backup_core::settings::Settings;
 use etcd_backup_core::shell::Shell;
 use etcd_backup_core::state::VolumeFault;
 use itertools::Itertools;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::account::Account;
 use crate::facts::cluster::AuditedCluster;
@@ -20,6 +21,26 @@ use crate::model::source::Source::Records;
 
 fn contradicts(tags: &ResourceTags, cluster: &ClusterName, key: &MemberKey) -> bool {
     tags.owner().is_some_and(|owner| (&owner.0, &owner.1) != (cluster, key))
+}
+
+/// The clean-up waits while a cluster is parked, as over a long weekend.
+const CLEANED_UP_WITHIN: SignedDuration = SignedDuration::from_hours(4 * 24);
+
+/// Whether the stack deletes a snapshot of a volume that is gone. One that is long overdue shows that it doesn't.
+fn will_be_cleaned_up(
+    snapshot: &Snapshot,
+    orphan: &Orphan,
+    cluster: &AuditedCluster,
+    settings: &Settings,
+    account: &Account,
+    now: Timestamp,
+) -> bool {
+    let retention = CleanUp::new(&cluster.name, &cluster.etcd, &account.policies, settings).retention(snapshot, orphan);
+    settings.deletes_root_snapshots
+        && !settings.is_local()
+        && cluster.deletion().is_none()
+        && Some(snapshot.started) > cluster.state_store.keys.listed().and_then(|keys| keys.changed_at)
+        && retention.is_some_and(|kept| now.duration_since(snapshot.started) <= kept.saturating_add(CLEANED_UP_WITHIN))
 }
 
 /// What an audit has read, sorted for the rules.
@@ -44,7 +65,7 @@ pub struct Facts<'a> {
     pub off: BTreeSet<ClusterName>,
     /// Those of them that have neither volumes nor autoscaling groups any more.
     pub off_and_gone: BTreeSet<ClusterName>,
-    /// The snapshots that DLM will never delete, by volume.
+    /// The snapshots that neither DLM nor the stack's clean-up will delete, by volume.
     pub orphans: HashMap<&'a VolumeId, Vec<(&'a Snapshot, Orphan)>>,
     /// How many of these are past their retention and aren't locked, by cluster. A cluster without any is left out.
     pub expired_orphans: HashMap<ClusterName, usize>,
@@ -63,13 +84,18 @@ pub struct Facts<'a> {
 impl<'a> Facts<'a> {
     pub fn new(settings: &'a Settings, shell: &'a Shell, now: Timestamp, account: &'a Account) -> Self {
         let (off, on): (BTreeMap<_, _>, _) = account.clusters(now).into_iter().partition(|(_, one)| one.is_off());
-        let (clusters, deleted) = on
+        let (clusters, deleted): (BTreeMap<_, _>, _) = on
             .into_iter()
             .map(|(name, listed)| (name.clone(), AuditedCluster::new(name, listed, account, now)))
             .partition(|(_, cluster)| cluster.exists);
         let taken = account.snapshots.iter().filter(|one| account.has_taken(one));
         let volumes: HashMap<_, _> = account.volumes.iter().map(|volume| (&volume.id, volume)).collect();
-        let orphans = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
+        let mut orphans = account.policies.orphans(&account.snapshots, |id| volumes.get(id).copied());
+        orphans.retain(|(one, orphan)| {
+            let cluster = one.tags.cluster().and_then(|name| clusters.get(&name));
+            volumes.contains_key(&one.volume_id)
+                || cluster.is_none_or(|cluster| !will_be_cleaned_up(one, orphan, cluster, settings, account, now))
+        });
         let expired = orphans.iter().filter(|(one, orphan)| {
             now.duration_since(one.started) > orphan.retention && !account.locks.contains_key(&one.id)
         });

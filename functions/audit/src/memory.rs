@@ -4,7 +4,6 @@ pub mod deadline;
 pub mod format_1;
 pub mod history;
 pub mod journal;
-pub mod kops_days;
 pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
 use etcd_backup_core::record::Record;
+use etcd_backup_core::state_store::KopsDays;
 use etcd_backup_records::alerts_key;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::memory::deadline::Deadline;
 use crate::memory::history::{History, Past};
-use crate::memory::kops_days::KopsDays;
 use crate::memory::source::KnownSource;
 use crate::model::Subject;
 

@@ -1,4 +1,4 @@
-//! The action `report`. It only reads the journal, because EC2 only shows the present.
+//! The action `report`. It only reads the audit's own records, because EC2 only shows the present.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -10,6 +10,7 @@ use etcd_backup_core::error::{Error, read_event};
 use etcd_backup_core::format::sanitize;
 use etcd_backup_core::ids::ClusterName;
 use etcd_backup_core::settings::Settings;
+use etcd_backup_records::Records;
 use futures::TryStreamExt;
 use itertools::Itertools;
 use jiff::civil::Date;
@@ -51,9 +52,9 @@ pub async fn handle(aws: &Aws, settings: &Settings, invocation: &Invocation) -> 
     let (event, today): (Event, _) = (read_event(&invocation.event)?, day_of(invocation.now));
     let (journal, (from, to)) = (journal(aws, settings)?, period(event.from, event.to, today)?);
     let named = BTreeSet::from_iter(event.clusters.iter().map(ToString::to_string));
-    let mut until = to;
+    let (mut until, last_audit_at) = (to, last_audit_at(aws, settings).await?);
     let mut report = loop {
-        let report = read(journal, (from, until), &named, BYTES_MAX, invocation).await?;
+        let report = read(journal, (from, until), &named, BYTES_MAX, last_audit_at, invocation).await?;
         // The rows without a record only come with the last day.
         if report.to == from || bytes_of(&report) <= BYTES_MAX * 5 / 4 {
             break report;
@@ -76,9 +77,18 @@ pub async fn read_whole(
     aws: &Aws,
     settings: &Settings,
     days: (Date, Date),
+    last_audit_at: Option<Timestamp>,
     invocation: &Invocation,
 ) -> Result<Report, Error> {
-    read(journal(aws, settings)?, days, &BTreeSet::new(), usize::MAX, invocation).await
+    read(journal(aws, settings)?, days, &BTreeSet::new(), usize::MAX, last_audit_at, invocation).await
+}
+
+async fn last_audit_at(aws: &Aws, settings: &Settings) -> Result<Option<Timestamp>, Error> {
+    #[derive(Deserialize)]
+    struct Part {
+        last_audit_at: Option<Timestamp>,
+    }
+    Ok(Records::new(aws, settings).alerts::<Part>(None).await?.entries.pop().and_then(|part| part.last_audit_at))
 }
 
 fn journal<'a>(aws: &'a Aws, settings: &'a Settings) -> Result<Journal<'a>, Error> {
@@ -94,6 +104,7 @@ async fn read(
     (from, to): (Date, Date),
     named: &BTreeSet<String>,
     bytes_max: usize,
+    last_audit_at: Option<Timestamp>,
     invocation: &Invocation,
 ) -> Result<Report, Error> {
     let origin = Origin {
@@ -102,7 +113,7 @@ async fn read(
         made_at: Timestamp::from_second(invocation.now.as_second()).unwrap_or(invocation.now),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let (mut report, mut counted, mut bytes) = (Report::new(from, origin), BTreeSet::new(), 0);
+    let (mut report, mut counted, mut bytes) = (Report::new(from, origin, last_audit_at), BTreeSet::new(), 0);
     let mut stored = pin!(journal.pages(from, to));
     while bytes <= bytes_max
         && let Some((day, mut page)) = stored.try_next().await?

@@ -15,6 +15,7 @@ mod deadlines;
 mod duplicates;
 mod etcd;
 pub mod evidence;
+mod holds;
 mod kops_retention;
 pub mod locks;
 mod losses;
@@ -95,6 +96,7 @@ pub fn run(context: &Context) -> Results {
         |one: &Finding| context.sources.has_all(&one.cluster, one.cause.needs(one.cluster.is_some()).to_fire);
     let mut symptoms = Vec::from_iter(RULES.iter().flat_map(|findings| findings(context)).filter(has_sources));
     symptoms.extend(surplus::orphans_pile_up(context, &symptoms).into_iter().filter(has_sources));
+    symptoms.extend(holds::findings(context, &symptoms).into_iter().filter(has_sources));
     symptoms.retain(|finding| finding.cluster.as_ref().is_none_or(|cluster| !context.off.contains(cluster)));
     let blocked =
         BTreeSet::from_iter(symptoms.iter().filter(|one| one.is_obstacle).flat_map(|one| one.cluster.clone()));

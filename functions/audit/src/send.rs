@@ -10,7 +10,7 @@ use etcd_backup_core::error::AwsError;
 use etcd_backup_core::record::Record;
 use etcd_backup_records::{REPORT, Records, RecordsError};
 use futures::{StreamExt, stream};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::decision::{Decision, Outcomes};
 use crate::memory::journal::item;
@@ -24,6 +24,8 @@ use crate::reports;
 
 /// The audit's metrics, and the weekly report, wait no longer for the journal.
 const JOURNAL_AWAITED: Duration = Duration::from_secs(60);
+/// Later ones are sent with a pause.
+const MESSAGES_AT_ONCE: usize = 4;
 const NO_ANSWER: &str = "DynamoDB has not answered in time";
 
 pub async fn all(aws: &Aws, decision: &mut Decision<'_>) -> Outcomes {
@@ -39,8 +41,9 @@ pub async fn all(aws: &Aws, decision: &mut Decision<'_>) -> Outcomes {
             && let sent = records.read(REPORT).await.ok()
             && decision.is_report_due(sent.as_ref())
         {
-            let days = weekly::days(now);
-            outcomes.report = Some(in_time(reports::read_whole(aws, settings, days, decision.invocation)).await);
+            let (days, last_audit_at) = (weekly::days(now), account.memory.of(&None).last_audit_at);
+            outcomes.report =
+                Some(in_time(reports::read_whole(aws, settings, days, last_audit_at, decision.invocation)).await);
             of_report = Some(Record { key: REPORT.to_owned(), entries: vec![now], ..sent.unwrap_or_default() });
         }
         decision.add_late_messages(&mut outcomes);
@@ -66,6 +69,9 @@ pub async fn all(aws: &Aws, decision: &mut Decision<'_>) -> Outcomes {
 /// Publishes the messages that haven't been yet. Returns whether SNS has taken all.
 async fn publish(aws: &Aws, decision: &Decision<'_>, outcomes: &mut Outcomes) -> bool {
     for alert in &decision.messages[outcomes.published..] {
+        if outcomes.published >= MESSAGES_AT_ONCE {
+            sleep(sns::PAUSE).await;
+        }
         if let Some(topic_arn) = &decision.context.settings.alert_topic_arn
             && let Err(error) = sns::publish(aws, topic_arn, alert).await
         {
@@ -100,7 +106,8 @@ async fn save_notes(
 /// Writes the entries that have changed, those of the account last.
 async fn write_journal(aws: &Aws, decision: &Decision<'_>, outcomes: &Outcomes) -> Result<(), AwsError> {
     let Some(journal) = Journal::new(aws, decision.context.settings) else { return Ok(()) };
-    let stored = journal.open_pages(day_of(decision.context.now)).await?;
+    let last_audit_at = decision.context.account.memory.of(&None).last_audit_at;
+    let stored = journal.open_pages(day_of(decision.context.now), last_audit_at.map(day_of)).await?;
     let put = |(day, subject, entry)| {
         dynamodb::put_until(aws, journal.table, item::of_entry(day, subject, entry), item::kept_until(day))
     };

@@ -5,6 +5,7 @@
 mod checks;
 mod deadlines;
 mod etcd;
+mod holds;
 mod incidents;
 mod kops_days;
 mod ledger;
@@ -12,7 +13,9 @@ mod output;
 mod policy;
 mod records;
 mod removed_members;
+mod reports;
 mod retention;
+mod routing;
 mod sending;
 mod snapshot_tags;
 mod snapshots;
@@ -38,7 +41,7 @@ use etcd_backup_core::lock::{Lock, LockMode};
 use etcd_backup_core::restore::{Check, Obstacle, Plan, Problem, Restore, Stage, Warning};
 use etcd_backup_core::schedule::{DailyRun, Job};
 use etcd_backup_core::shell::Shell;
-use etcd_backup_core::state_store::{BackupStore, CREATED, S3Prefix, SPEC, Spec, StateStore};
+use etcd_backup_core::state_store::{BACKUP, BACKUP_DATA, BackupStore, CREATED, S3Prefix, SPEC, Spec, StateStore};
 use etcd_backup_records::Remembered;
 use insta::assert_snapshot;
 use jiff::SignedDuration;
@@ -209,6 +212,7 @@ fn plan(at: &str) -> Plan {
         has_unfilled_member: false,
         is_other_cluster: false,
         hold: None,
+        preventable_holds: Vec::new(),
         has_old_data: false,
         lost_etcd_clusters: BTreeSet::new(),
         kept_tags: BTreeSet::new(),
@@ -350,10 +354,13 @@ fn has_no_backup(account: &mut Account) {
     check(account).outcome = Err(Problem::Backup(BackupError::NoBackup(Box::default())));
 }
 
-fn add_backup_store(account: &mut Account, files: BTreeSet<String>) -> &mut StateStore {
+/// Each description of a backup gets its data.
+fn add_backup_store(account: &mut Account, mut files: BTreeSet<String>) -> &mut StateStore {
+    files.extend(files.clone().iter().filter_map(|file| Some(format!("{}{BACKUP_DATA}", file.strip_suffix(BACKUP)?))));
     let store = account.state_stores.entry("k8s".into()).or_default();
     store.backup_stores.push(BackupStore {
         future_written_at: None,
+        archived: Default::default(),
         is_spec_invalid: false,
         cluster: "k8s".into(),
         etcd_cluster: "main".into(),

@@ -12,6 +12,7 @@ use std::ops::Deref;
 use etcd_backup_core::dlm::ScheduleKind;
 use etcd_backup_core::dlm::ledger::Ledger;
 use etcd_backup_core::ids::{ClusterName, MemberKey};
+use etcd_backup_core::state_store::KopsDays;
 
 use self::ledger::ScheduleRuns;
 use self::sources::Sources;
@@ -19,7 +20,6 @@ use crate::facts::Facts;
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::Notes;
 use crate::memory::deadline::Deadline;
-use crate::memory::kops_days::KopsDays;
 use crate::model::Subject;
 
 /// Everything that the rules need: the facts, and what follows from them and the stored notes.
@@ -81,7 +81,7 @@ impl<'a> Context<'a> {
             return Notes { history, ledger, kops_days, deadlines, sources, only_listed_since, ..Notes::default() };
         }
         let ledger = subject.as_ref().map(|name| ledger::carry_over(self, name, &stored.ledger));
-        let kops_days = stored.kops_days.clone().filter(|_| self.account.may_miss_clusters());
+        let kops_days = subject.as_ref().and_then(|name| kops_days::carry_over(self, name, stored.kops_days.as_ref()));
         Notes { history, sources, ledger: ledger.unwrap_or_default(), kops_days, ..Notes::default() }
     }
 }

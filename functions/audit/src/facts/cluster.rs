@@ -390,10 +390,20 @@ impl<'a> AuditedCluster<'a> {
         self.health.only_lacks_nodes() && is_quorum(chain!(holders, booting).unique().count(), members.len())
     }
 
+    /// Whether all shows that it runs with the accepted data. Otherwise `accept` would be about the data.
+    pub fn has_accepted_data(&self) -> bool {
+        self.check().is_some_and(|check| check.outcome.is_ok())
+            && self.records.and_then(|records| records.accepted.as_ref()).is_none_or(|it| !it.is_unreadable)
+            && self.command().is_none_or(|command| command.set_back_after.is_none())
+            && self.loss.is_none()
+            && !self.health.lacks_data()
+            && !self.is_restoring()
+    }
+
     /// The keysets that the state store has lost, although it still has others.
     pub fn missing_keysets(&self) -> Option<MissingKeysets> {
         let store = Some(&self.state_store).filter(|store| store.found_in.len() == 1 && self.deletion().is_none())?;
-        self.records?.keysets(&self.etcd).missing(&store.keys)
+        self.records?.keysets().missing(&store.keys)
     }
 
     /// Whether an etcd cluster has never run. etcd-manager starts it as soon as nodes have all its volumes.

@@ -1,6 +1,9 @@
 //! What the backups that were read show of a cluster's data, above all its age.
 
+use std::collections::{HashMap, HashSet};
+
 use etcd_backup_core::backup::{Backup, BackupMetadata, BackupSource, Backups, STALE_AFTER};
+use etcd_backup_core::ids::BackupId;
 use etcd_backup_core::restore::Check;
 use jiff::{SignedDuration, Timestamp};
 
@@ -15,6 +18,8 @@ pub struct Data {
     pub quarantined: Option<Backup>,
     /// The good backup whose data has changed last. A member that is cut off keeps an alarm that the others have disarmed.
     pub last_changed: Option<Backup>,
+    /// The backups that have another cluster's data, and the unread ones that probably are no better.
+    pub doubted: HashSet<BackupId>,
     /// How often the schedule reads a backup.
     pub read_interval: SignedDuration,
 }
@@ -50,7 +55,29 @@ impl Data {
             stale: later().find(is_stale).cloned(),
             quarantined,
             last_changed,
+            doubted: doubted(backups, good_at, now),
             read_interval: good.read_interval(Some(metadata)),
         }
     }
+}
+
+/// Only one backup is read each hour. If that one is bad, the others since the last good one of its source don't count.
+fn doubted(backups: &Backups, good_at: Timestamp, now: Timestamp) -> HashSet<BackupId> {
+    let is_bad = |one: &Backup| backups.is_damaged(one) || backups.is_foreign(one);
+    let has_loss = backups.loss(now).is_some();
+    let mut is_source_bad = HashMap::new();
+    for read in backups.all.iter().filter(|one| backups.known.contains_key(&one.id)) {
+        is_source_bad.entry(&read.source).or_insert(is_bad(read));
+    }
+    let mut doubted = HashSet::new();
+    for backup in backups.all.iter().filter(|one| !one.is_from_future(now)) {
+        if backups.metadata(backup).is_some() && !is_bad(backup) {
+            is_source_bad.remove(&backup.source);
+        } else if backup.at > good_at && (has_loss || is_bad(backup))
+            || is_source_bad.get(&backup.source) == Some(&true)
+        {
+            doubted.insert(backup.id.clone());
+        }
+    }
+    doubted
 }

@@ -4,8 +4,9 @@ pub mod item;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use etcd_backup_core::day::day_of;
+use etcd_backup_core::day::{day_of, start_of};
 use etcd_backup_core::ids::{BackupId, SnapshotId};
+use etcd_backup_core::state_store::Days;
 use jiff::civil::Date;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -56,10 +57,22 @@ pub struct Entry {
     /// The highest age that the replica's newest backup has had.
     pub replica_age_minutes: Option<i64>,
     /// The longest time without a new backup that has lasted into that day. For the account, the time without an audit.
-    pub longest_gap: Option<(Timestamp, Timestamp)>,
+    pub longest_gap: Option<Gap>,
     pub accepted_deletion: Option<AcceptedDeletion>,
     /// For the account: when the stack began to audit.
     pub first_audit_at: Option<Timestamp>,
+    /// For the account: the longest time within that day that had no audit. Earlier entries only have `longest_gap`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unaudited_minutes: Option<i64>,
+    /// For the account: the last audit that couldn't save its time in the notes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsaved_audit_at: Option<Timestamp>,
+    /// The days of which kops's backups were found to be gone. `None` if the audit had no ledger of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_kops_days: Option<Days>,
+    /// Whether an audit has seen the cluster parked. Earlier entries don't say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub was_stopped: Option<bool>,
     /// Whether this stands for an entry that can't be read.
     #[serde(skip)]
     pub is_unreadable: bool,
@@ -74,6 +87,16 @@ pub struct Kept {
     pub oldest_backup: Option<Timestamp>,
     /// Whether all etcd volumes are encrypted.
     pub is_encrypted: Option<bool>,
+    /// The DLM policy's schedules beside the main one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_schedules: Vec<OtherSchedule>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherSchedule {
+    pub name: String,
+    /// For example `12 snapshots` or `1 year`.
+    pub retention: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -156,12 +179,40 @@ pub struct IncidentEntry {
     pub was_sent: bool,
 }
 
+/// A time without a new backup, or without an audit.
+pub type Gap = (Timestamp, Timestamp);
+
+impl Entry {
+    /// A gap counts for a day with the length that it has reached by the end of that day.
+    pub fn add_gap(&mut self, (from, to): Gap, day: Date) {
+        let gap = (from, to.min(start_of(day) + DAY));
+        // Otherwise the entry would be written again for a second more.
+        if to >= start_of(day) && from < start_of(day) + DAY && self.longest_gap.map(minutes) < Some(minutes(gap)) {
+            self.longest_gap = Some(gap);
+        }
+    }
+
+    /// Adds a gap between two audits to the account's entry.
+    pub fn add_audit_gap(&mut self, gap: Gap, day: Date) {
+        self.unaudited_minutes = Some(self.unaudited_minutes(day).max(minutes_within(gap, day)));
+        self.add_gap(gap, day);
+    }
+
+    pub fn unaudited_minutes(&self, day: Date) -> i64 {
+        self.unaudited_minutes.or(self.longest_gap.map(|gap| minutes_within(gap, day))).unwrap_or(0)
+    }
+}
+
+fn minutes_within((from, to): Gap, day: Date) -> i64 {
+    minutes((from.max(start_of(day)), to.min(start_of(day) + DAY))).max(0)
+}
+
 /// Whether an incident was open at any time of a day.
 pub fn was_open_on(began_at: Timestamp, ended_at: Option<Timestamp>, day: Date) -> bool {
     day_of(began_at) <= day && ended_at.is_none_or(|at| day_of(at) >= day)
 }
 
 /// The length of a gap, to the nearest minute.
-pub fn minutes((from, to): (Timestamp, Timestamp)) -> i64 {
+pub fn minutes((from, to): Gap) -> i64 {
     (to.duration_since(from).as_secs() + 30) / 60
 }

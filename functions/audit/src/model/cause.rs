@@ -107,6 +107,8 @@ pub enum Cause {
     Refusal(ErrorKind),
     AcceptedUnreadable,
     OldData,
+    /// The name of a hold that would also stop the restore of the lost cluster.
+    WouldBeHeld(SmolStr),
 
     // Restores and drills
     #[serde(alias = "drill")]
@@ -140,6 +142,8 @@ pub enum Cause {
     /// The audit of this time has found that kops's backups of promised days are gone.
     KopsDaysDeleted(Timestamp),
     KopsDaysExpireEarly,
+    /// A lower retention costs remembered days. `None` if the spec has the old one again.
+    KopsRetentionLowered(Option<SignedDuration>),
     /// The bucket whose rule deletes needed files.
     LifecycleRule(String),
     NoBucket,
@@ -207,7 +211,7 @@ impl Cause {
             | EtcdClusterLost { .. }
             | MemberLost { .. }
             | NewEtcdLacksVolumes => Kind::VolumeMissing,
-            of_verdict!() | AcceptedUnreadable | OldData | DrillFailed | DrillLeftovers | NoBucket => {
+            of_verdict!() | AcceptedUnreadable | OldData | WouldBeHeld(_) | DrillFailed | DrillLeftovers | NoBucket => {
                 Kind::NotRestorable
             }
             BackupsStopped => Kind::BackupsStopped,
@@ -220,8 +224,14 @@ impl Cause {
             DlmDenied | Consent(_) | NoRoom(_) | OtherPolicies(_) | ShortAge(..) => Kind::PolicyUnmanaged,
             CorruptAlarm | EtcdDown | EtcdFull | EtcdVersion | KopsBackupsDamaged | ListedMembers(_) | MemberCutOff
             | NeverRun | Quota | VolumeFull | WrongData => Kind::EtcdWarning,
-            Deletion(_) | MissedRun(_) | ManyMissedRuns(_) | Orphans | Surplus(_) | KopsDaysDeleted(_)
-            | KopsDaysExpireEarly => Kind::RetentionWrong,
+            Deletion(_)
+            | MissedRun(_)
+            | ManyMissedRuns(_)
+            | Orphans
+            | Surplus(_)
+            | KopsDaysDeleted(_)
+            | KopsDaysExpireEarly
+            | KopsRetentionLowered(_) => Kind::RetentionWrong,
             ReplicaBehind | ReplicaMisnamed | ReplicaPolicy | ReplicaUnreadable => Kind::ReplicaStale,
             ReplicaIncomplete => Kind::ReplicaIncomplete,
             NotLocked | TooShortForLocks => Kind::LockFailed,
@@ -283,12 +293,12 @@ impl Cause {
             EtcdDown => (&[Volumes, Snapshots, Groups], &[]),
             NeverRun => (&[Volumes, Snapshots, Groups, Records], &[]),
             OldData | EtcdVersion | KopsBackupsDamaged | ListedMembers(_) | MemberCutOff | Quota | VolumeFull
-            | WrongData => (&[Volumes, Snapshots, Records], &[]),
+            | WrongData | WouldBeHeld(_) => (&[Volumes, Snapshots, Records], &[]),
 
             BackupsStopped => (&[Volumes], &[StateStore, Spec]),
             BackupStoreFiles(_) | LifecycleRule(_) => (&[], &[StateStore, Spec, Volumes]),
             Keyset(_) => (&[Records], &[StateStore, Keys]),
-            KopsDaysDeleted(_) | KopsDaysExpireEarly => (&[Volumes, Snapshots], &[]),
+            KopsDaysDeleted(_) | KopsDaysExpireEarly | KopsRetentionLowered(_) => (&[Volumes, Snapshots], &[]),
             NoBucket | NodesCannotBoot(_) => (&[], &[StateStore, Keys]),
             SetBack => (&[Volumes, Records], &[]),
             Unversioned(_) => (&[], &[Versioning, StateStore]),
@@ -376,6 +386,8 @@ impl Cause {
             DataLoss { .. } => "data may be lost",
             KopsDaysDeleted(_) => "kops's backups are being deleted",
             KopsDaysExpireEarly => "kops's backups go too early",
+            KopsRetentionLowered(_) => "a lower retention deletes backups",
+            WouldBeHeld(_) => "a restore would be held",
             OldData => "no good new backups",
             NoCheck if severity == Severity::Critical => Watched::Checks.title(),
             HourlyRunsStopped => "snapshots have stopped",

@@ -38,11 +38,14 @@ pub fn changes(
     results: &Results,
     incidents: &BTreeMap<Subject, Incidents>,
     stored: &BTreeMap<Date, Page>,
+    is_saved: bool,
 ) -> Vec<(Date, Subject, Entry)> {
     let (now, today) = (context.now, day_of(context.now));
     let present = chain!(context.clusters.keys(), &context.off).cloned().map(Some);
     let known = chain!(stored.values().flat_map(Page::keys), incidents.keys()).cloned();
     let mut changes = Vec::new();
+    let unsaved = stored.values().filter_map(|page| page.get(&None)?.unsaved_audit_at);
+    let last_audit_at = unsaved.chain(context.account.memory.of(&None).last_audit_at).max();
     let confirmed = evidence::confirmed(context, results);
     for subject in BTreeSet::from_iter(chain!([None], present, known)) {
         let own = BTreeMap::from_iter(stored.iter().filter_map(|(day, page)| Some((*day, page.get(&subject)?))));
@@ -52,7 +55,7 @@ pub fn changes(
         let accepted = subject.as_ref().and_then(|name| context.account.records.get(name)?.accepted.as_ref());
         incidents::end_when_accepted(&mut all, accepted.and_then(|accepted| accepted.by_person_at));
         let gap_began_at = own.values().filter_map(|entry| Some(entry.longest_gap?.0)).max();
-        let gaps = evidence::new_gaps(context, &subject, gap_began_at);
+        let gaps = evidence::new_gaps(context, &subject, last_audit_at, gap_began_at);
         let cluster = subject.as_ref().and_then(|name| context.clusters.get(name));
         let restores = cluster.map_or_default(|cluster| restores::of_cluster(context, results, cluster));
         let restores = restores::update(own.values().flat_map(|entry| &entry.restores), restores, today);
@@ -74,9 +77,12 @@ pub fn changes(
                 evidence::add_findings(&mut entry, confirmed.get(&subject).map_or(&[], Vec::as_slice));
                 if subject.is_none() {
                     entry.first_audit_at = entry.first_audit_at.or(context.account.memory.of(&None).first_audit_at);
+                    entry.unsaved_audit_at = if is_saved { entry.unsaved_audit_at } else { Some(now) };
                 }
             }
-            evidence::add_gaps(&mut entry, &gaps, day);
+            for gap in gaps.iter().copied() {
+                if subject.is_none() { entry.add_audit_gap(gap, day) } else { entry.add_gap(gap, day) }
+            }
             if let Some(Accepted { since, person, .. }) = accepted.filter(|it| it.deleted_at().map(day_of) == Some(day))
             {
                 entry.accepted_deletion = Some(AcceptedDeletion { at: *since, by: person.clone() });
@@ -116,7 +122,9 @@ fn add_day(entry: &mut Entry, day: Date, context: &Context, cluster: &AuditedClu
     }
     if is_of_day(&context.now) {
         entry.was_restorable |= verdict == Verdict::Yes;
+        entry.was_stopped = entry.was_stopped.max(Some(cluster.is_parked));
         evidence::add_kept(entry, context, cluster);
+        evidence::add_lost_days(entry, context, cluster);
         entry.locked_until = entry.locked_until.max(cluster.locked_until(context.now));
         if let Some(run) = daily_run {
             entry.clean_up_failure = run.jobs[Job::CleanUp].why_undone().map(str::to_owned);

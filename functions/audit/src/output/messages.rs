@@ -1,6 +1,7 @@
 //! The alerts, and the last messages of incidents. Each is only about the clusters that it concerns.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd_backup_aws::function::Invocation;
 use etcd_backup_aws::sns::{Alert, Matter, MessageType, Urgency};
@@ -28,6 +29,29 @@ const RUNS_MAX: usize = 14;
 /// A run may be missed for this long before the alert: see `track::deadlines`.
 const MISSED_BEFORE_ALERT: SignedDuration = SignedDuration::from_hours(48);
 
+/// The symptoms of each message, the most urgent first.
+///
+/// A message's attributes must be true of each of its clusters, because filters pass on the whole message. So only
+/// clusters with the same severity and kinds share one, and the account has its own.
+pub fn by_message(symptoms: Vec<Finding>) -> Vec<Vec<Finding>> {
+    let mut attributes = BTreeMap::<Subject, (Severity, BTreeSet<Kind>)>::new();
+    for symptom in &symptoms {
+        let (severity, kinds) =
+            attributes.entry(symptom.cluster.clone()).or_insert((symptom.severity, BTreeSet::new()));
+        *severity = symptom.severity.max(*severity);
+        kinds.insert(symptom.kind());
+    }
+    let groups = grouped(symptoms, |one| (one.cluster.is_none(), attributes[&one.cluster].clone()));
+    let urgency = |group: &Vec<Finding>| group.iter().map(|one| (Reverse(one.severity), one.rank())).min();
+    groups.sorted_by_key(urgency).collect()
+}
+
+fn grouped<T, Key: Ord>(items: Vec<T>, key: impl Fn(&T) -> Key) -> impl Iterator<Item = Vec<T>> {
+    let mut groups = BTreeMap::<Key, Vec<T>>::new();
+    items.into_iter().for_each(|item| groups.entry(key(&item)).or_default().push(item));
+    groups.into_values()
+}
+
 /// An alert with findings, the worst first. Without any, it is about what was not checked.
 pub fn alert(audit: &Audit, told: &[Finding], is_reminder: bool, invocation: &Invocation) -> Alert {
     let Some(first) = told.first() else {
@@ -52,16 +76,17 @@ pub fn alert(audit: &Audit, told: &[Finding], is_reminder: bool, invocation: &In
     let others = (told.len() < audit.findings.len())
         .then(|| format!("There are other findings. To see all:\n{}", invocation.shell.audit(None)).into());
     let clusters = chain!(worst(told), told).flat_map(Finding::all_clusters);
-    let mut matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
-    matter.is_also_of_account = told.iter().any(|finding| finding.all_clusters().next().is_none());
+    let matter = matter(r#type, urgency, clusters, told.iter().map(|finding| finding.kind()));
     message(matter, &subject, chain!(findings(told), others), audit, invocation)
 }
 
 /// The notice about the clusters whose spec has a lower retention than at the last audit, if there are any.
+///
+/// If that costs a remembered day, a finding says so instead.
 pub fn lower_retention(context: &Context, invocation: &Invocation) -> Option<Alert> {
     let lowered = context.clusters.values().filter_map(|cluster| {
         let before = context.account.memory.of(&Some(cluster.name.clone())).kops_days.as_ref()?.retention;
-        let now = context.tracked(cluster).kops_days.as_ref()?.retention;
+        let now = context.tracked(cluster).kops_days.as_ref().filter(|ledger| ledger.lowered.is_none())?.retention;
         (now < before).then_some((&cluster.name, before, now))
     });
     let lowered = Some(lowered.collect_vec()).filter(|lowered| !lowered.is_empty())?;
@@ -70,8 +95,8 @@ pub fn lower_retention(context: &Context, invocation: &Invocation) -> Option<Ale
         format!("The spec of {name} now keeps kops's backups for {}, instead of {}.", duration(*now), duration(*before))
     });
     let effect = advice!(
-        "kops deletes the older backups as soon as the control-plane nodes are replaced. If that is a mistake, set the \
-         retention back first."
+        "When the control-plane nodes have been replaced, kops deletes each backup at that age. If that is a mistake, set \
+         the retention back first."
     );
     let text = chain!(limited(lines, FINDINGS_MAX, "cluster"), [effect.topic("retention").to_string()]).join("\n");
     let what = "A lower retention for";
@@ -104,10 +129,13 @@ pub fn last_alerts(
             "Nodes have attached all its etcd volumes. protokube's snapshots can't be read, so check the data with kubectl.",
         ),
     ];
-    let ended_so = |end| ended.iter().filter(|(_, incident)| incident.end == Some(end)).collect_vec();
-    // SNS suspends an e-mail subscription that gets over 10 messages a second, so all clusters share one.
-    let given_up = ends.into_iter().filter_map(|(end, subjects, why)| {
-        let own = ended_so(end);
+    // See `by_message`.
+    let ended_so = |end| {
+        let own = ended.iter().filter(|(_, incident)| incident.end == Some(end)).collect_vec();
+        grouped(own, |(subject, incident)| (subject.is_none(), incident.findings.keys().copied().collect_vec()))
+    };
+    let groups = ends.into_iter().flat_map(|(end, subjects, why)| ended_so(end).map(move |own| (own, subjects, why)));
+    let given_up = groups.filter_map(|(own, subjects, why)| {
         let names = Some(own.iter().flat_map(|(name, _)| name).collect_vec()).filter(|names| !names.is_empty())?;
         let what = subjects[usize::from(names.len() > 1)];
         let room = invocation.room_in_subject().saturating_sub("WARNING:  ".len() + what.len());
@@ -124,8 +152,7 @@ pub fn last_alerts(
         let texts = limited(texts.collect_vec().into_iter(), FINDINGS_MAX, "cluster");
         Some(message(matter, &subject, texts, audit, invocation))
     });
-    let resolved = ended_so(End::Resolved);
-    given_up.chain((!resolved.is_empty()).then(|| resolved_alert(context, audit, &resolved, invocation))).collect()
+    given_up.chain(ended_so(End::Resolved).map(|own| resolved_alert(context, audit, &own, invocation))).collect()
 }
 
 fn resolved_alert(
@@ -154,8 +181,7 @@ fn resolved_alert(
         |one: &&Finding| one.all_clusters().next().is_none() || one.all_clusters().any(|name| clusters.contains(name));
     let warnings = list(audit.findings.iter().filter(is_theirs).map(|finding| <&str>::from(finding.kind())).unique());
     let warnings = if warnings.is_empty() { warnings } else { format!("These warnings stand: {warnings}.") };
-    let mut matter = matter(MessageType::Resolved, Urgency::Info, clusters.iter().copied(), kinds_of(incidents));
-    matter.is_also_of_account = incidents.iter().any(|(cluster, _)| cluster.is_none());
+    let matter = matter(MessageType::Resolved, Urgency::Info, clusters.iter().copied(), kinds_of(incidents));
     let lacking = clusters.iter().filter_map(|name| {
         let days = context.tracked(context.clusters.get(*name)?).kops_days.as_ref()?.deleted.len();
         (days > 0).then(|| format!("{name} still lacks kops's backups of {}.", count(days, "day")))
@@ -212,7 +238,7 @@ fn matter<'a>(
 ) -> Matter {
     let clusters = clusters.into_iter().unique().map(ToString::to_string).collect();
     let kinds = kinds.into_iter().unique().map(|kind| <&str>::from(kind).to_owned()).collect();
-    Matter { r#type, severity, clusters, kinds, is_also_of_account: false }
+    Matter { r#type, severity, clusters, kinds }
 }
 
 /// An e-mail is read in a proportional font, so it has the news first, and no table.

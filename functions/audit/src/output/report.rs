@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::day::{Day, DayVerdict, NoRecord, ReportedIncident};
+pub(crate) use self::text::PROOF;
 use crate::memory::journal::{Page, Presence, minutes};
 use etcd_backup_core::day::days;
 
@@ -41,6 +42,9 @@ pub struct Report {
     /// When the stack began to audit, if the journal knows that.
     #[serde(default)]
     first_audit_at: Option<Timestamp>,
+    /// The time since the latest audit is in no entry yet.
+    #[serde(skip)]
+    last_audit_at: Option<Timestamp>,
 }
 
 /// Whose report it is, and what has made it.
@@ -70,7 +74,7 @@ pub enum Verdict {
 
 impl Report {
     /// A report without days, which begins with this one. `completed` must follow the last `add` or `join`.
-    pub(crate) fn new(from: Date, origin: Origin) -> Self {
+    pub(crate) fn new(from: Date, origin: Origin, last_audit_at: Option<Timestamp>) -> Self {
         Self {
             from,
             to: from,
@@ -83,6 +87,7 @@ impl Report {
             origin,
             longest_audit_gap_minutes: None,
             first_audit_at: None,
+            last_audit_at,
         }
     }
 
@@ -91,7 +96,13 @@ impl Report {
         page.values_mut().for_each(|entry| entry.lost_snapshots.retain(|id| counted.insert(id.clone())));
         let of_account = page.remove(&None);
         self.audited_days.extend(of_account.as_ref().filter(|entry| !entry.is_unreadable).map(|_| date));
-        let of_account = of_account.unwrap_or_default();
+        let was_audited = of_account.is_some();
+        let mut of_account = of_account.unwrap_or_default();
+        if let Some(at) =
+            self.last_audit_at.max(of_account.unsaved_audit_at).filter(|at| was_audited && *at < self.origin.made_at)
+        {
+            of_account.add_audit_gap((at, self.origin.made_at), date);
+        }
         self.to = date;
         self.account_incidents.extend(of_account.incidents.iter().map(ReportedIncident::new));
         self.longest_audit_gap_minutes = self.longest_audit_gap_minutes.max(of_account.longest_gap.map(minutes));
@@ -128,7 +139,9 @@ impl Report {
         let origin = format!("Account {account} in {region}, as of {}, by etcd-backup {version}", utc(*made_at));
         let unseen = named.iter().filter(|name| !self.days.iter().any(|day| day.cluster == **name));
         let unseen = unseen.map(|name| format!("{} didn't exist on these days.", sanitize(name)));
-        self.text = chain!([format!("{}\n{origin}", self.heading())], self.paragraphs(usize::MAX), unseen).join("\n\n");
+        self.text =
+            chain!([format!("{}\n{origin}", self.heading())], self.paragraphs(usize::MAX), unseen, [PROOF.to_owned()])
+                .join("\n\n");
         self
     }
 
@@ -199,7 +212,7 @@ mod tests {
             (day, own.into_iter().chain(of_account).collect())
         });
         let mut report =
-            Report::new(first, Origin { made_at: "2027-01-01T00:00Z".parse().unwrap(), ..Origin::default() });
+            Report::new(first, Origin { made_at: "2027-01-01T00:00Z".parse().unwrap(), ..Origin::default() }, None);
         pages.for_each(|(day, page)| report.add(day, page, &mut BTreeSet::new()));
         report.completed(&BTreeSet::new())
     }
@@ -254,7 +267,10 @@ mod tests {
         let entry = |stored| serde_json::from_str::<Value>(stored).unwrap()["entry"].take();
         let first = entry(include_str!("../../../../shared/records/tests/fixtures/journal.json"));
         let second = entry(include_str!("../../../../shared/records/tests/fixtures/journal-2.json"));
-        assert_eq!(serde_json::json!(Entry::deserialize(&second).unwrap()), second);
+        let with_days = entry(include_str!("../../../../shared/records/tests/fixtures/journal-2-with-days.json"));
+        for stored in [&second, &with_days] {
+            assert_eq!(serde_json::json!(Entry::deserialize(stored).unwrap()), *stored);
+        }
         let first = serde_json::json!(Entry::deserialize(&first).unwrap());
         for field in ["runs", "check", "drills", "locked_until", "lost_snapshots", "root_snapshots", "incidents"] {
             assert_eq!(first[field], second[field]);

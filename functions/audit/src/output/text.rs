@@ -6,6 +6,7 @@ use itertools::{Itertools, MinMaxResult, chain};
 
 use crate::model::cause::Cause;
 use crate::model::finding::Finding;
+use crate::model::kind::Severity;
 use crate::output::response::{Audit, Paragraph};
 use crate::output::summary::{CLUSTERS_MAX, ClusterSummary};
 use crate::output::unchecked::Note;
@@ -139,7 +140,8 @@ pub fn notes<'a>(all: impl Iterator<Item = &'a Note>) -> String {
 
 fn orphans(audit: &Audit, context: &Context) -> String {
     let orphans = &audit.orphaned_snapshots;
-    if orphans.clusters.is_empty() {
+    // During an incident, the last commands on the screen must be those that end it.
+    if orphans.clusters.is_empty() || audit.findings.iter().any(|one| one.severity == Severity::Critical) {
         return String::new();
     }
     let prune = |name: &ClusterName| {

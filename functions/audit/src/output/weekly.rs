@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 
 use crate::model::finding::Finding;
 use crate::model::kind::Severity;
-use crate::output::report::{Report, Verdict};
+use crate::output::report::{PROOF, Report, Verdict};
 use crate::output::response::Audit;
 use crate::output::text::headline;
 use etcd_backup_core::day::day_of;
@@ -50,13 +50,14 @@ pub fn message(audit: &Audit, report: Result<Report, String>, is_confirmed: bool
         (true, "") => headline(audit),
         (true, names) => format!("{} ({names})", headline(audit)),
     };
-    let orphans =
-        Some(&audit.orphaned_snapshots).filter(|orphans| !orphans.clusters.is_empty()).map_or_default(|orphans| {
+    let orphans = Some(&audit.orphaned_snapshots)
+        .filter(|orphans| !is_critical && !orphans.clusters.is_empty())
+        .map_or_default(|orphans| {
             let number = count(orphans.count, "snapshot");
             advice!("DLM will never delete {number}, for example because a volume is gone.").topic("costs").to_string()
         });
     let each_day = advice!("The journal has each day, also as CSV.").topic("report").to_string();
-    let parts = chain!([format!("{heading}\nNow: {state}")], paragraphs, [orphans, each_day]);
+    let parts = chain!([format!("{heading}\nNow: {state}")], paragraphs, [orphans, each_day, PROOF.to_owned()]);
     let severity = if verdict == Verdict::Good && !is_critical { Urgency::Info } else { Urgency::Warning };
     let matter = Matter { r#type: MessageType::Report, severity, clusters, ..Matter::default() };
     // A good week must not read like the end of an incident that has begun today.

@@ -39,10 +39,13 @@ impl<'a> Journal<'a> {
     }
 
     /// The pages that an audit may still change: today's, and that of the last earlier day with an audit.
-    pub async fn open_pages(self, today: Date) -> Result<BTreeMap<Date, Page>, AwsError> {
+    pub async fn open_pages(self, today: Date, last_audit_on: Option<Date>) -> Result<BTreeMap<Date, Page>, AwsError> {
         let mut pages: BTreeMap<_, _> = self.pages(today - 1.day(), today).try_collect().await?;
         if pages.values().all(Page::is_empty) {
-            let earlier: Vec<_> = self.pages(today - 7.days(), today - 2.days()).try_collect().await?;
+            // If SNS has failed, later audits haven't saved their time.
+            let long_ago = last_audit_on.filter(|day| *day < today - 7.days()).map(|day| self.pages(day, day));
+            let earlier = stream::iter(long_ago).flatten().chain(self.pages(today - 7.days(), today - 2.days()));
+            let earlier: Vec<_> = earlier.try_collect().await?;
             pages.extend(earlier.into_iter().rfind(|(_, page)| !page.is_empty()));
         }
         pages.values_mut().for_each(|page| page.retain(|_, entry| !entry.is_unreadable));

@@ -137,6 +137,8 @@ fn is_hidden(context: &Context, cluster: &AuditedCluster, is_restorable: Option<
         | BackupsElsewhere
         | KopsDaysDeleted(_)
         | KopsDaysExpireEarly
+        | KopsRetentionLowered(_)
+        | WouldBeHeld(_)
         | SetBack
         | StateStoreDenied(_)
         | Unversioned(_)

@@ -1,6 +1,7 @@
 //! The rules about the sources that the audit lacks. A long lack is critical, and a refusal is a warning until then.
 
 use etcd_backup_core::advice::{Advice, advice};
+use etcd_backup_core::error::AwsError;
 use etcd_backup_core::format::utc;
 use itertools::chain;
 
@@ -60,11 +61,16 @@ fn refused(context: &Context, watched: &Watched) -> Option<Finding> {
 }
 
 fn state_store_refused(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
-    let error = cluster.state_store.errors().find(|error| !error.is_transient && !error.is("NoSuchBucket"))?;
-    let message = format!(
-        "The state store of {} can't be read, so its control files and kops's backups aren't checked:\n{error}",
-        cluster.name
-    );
+    let (name, store) = (&cluster.name, &cluster.state_store);
+    // `nodes_cannot_boot` reports a state store whose bucket doesn't exist.
+    let is_refusal = |error: &&AwsError| !error.is_transient && (store.failure.is_none() || !error.is("NoSuchBucket"));
+    let error = store.errors().find(is_refusal)?;
+    let message = match store.warnings.iter().find(|part| part.aws_error() == Some(error)) {
+        Some(part) => advice!("A part of the state store of {name} can't be read.").and(part.text(context.shell)),
+        None => advice!(
+            "The state store of {name} can't be read, so its control files and kops's backups aren't checked:\n{error}"
+        ),
+    };
     Some(Finding::warning(Cause::StateStoreDenied(error.operation.clone()), message, check_again(context, cluster)))
 }
 

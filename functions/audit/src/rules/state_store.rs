@@ -1,9 +1,8 @@
 //! The rules about kops's state store.
 
-use etcd_backup_core::advice::advice;
+use etcd_backup_core::advice::{Advice, advice};
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::format::utc;
-use etcd_backup_core::restore::Check;
 use etcd_backup_core::shell::ShellCommand;
 use etcd_backup_core::state_store::{BackupStore, CREATED, Risk, SPEC};
 use itertools::{Itertools, chain};
@@ -57,7 +56,9 @@ fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Find
         Finding::critical(Cause::NoBucket, message, "")
     } else {
         let audit = context.shell.audit(Some(&cluster.name));
-        let next_step = advice!("Replace no control-plane node until that is solved. Then check again:").command(audit);
+        let is_moving = cluster.state_store.found_in.len() > 1;
+        let caution = (!is_moving).then_some("Replace no control-plane node until that is solved.");
+        let next_step = Advice::default().and(caution).and("Then check again:").command(audit);
         Finding::critical(Cause::NodesCannotBoot(<&str>::from(&problem).to_owned()), message, next_step)
     };
     Some(finding.obstacle_if(true))
@@ -65,14 +66,7 @@ fn nodes_cannot_boot(context: &Context, cluster: &AuditedCluster) -> Option<Find
 
 fn keysets_missing(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     let missing = cluster.missing_keysets()?;
-    // `accept` would otherwise be about the cluster's data.
-    let is_sound = |check: &Check| check.outcome.is_ok() && cluster.loss.is_none();
-    let is_known = cluster.records?.accepted.as_ref().is_none_or(|accepted| !accepted.is_unreadable);
-    let may_accept = cluster.check().is_some_and(is_sound)
-        && is_known
-        && !cluster.health.lacks_data()
-        && !cluster.is_restoring()
-        && missing.clone().acceptable().is_some();
+    let may_accept = cluster.has_accepted_data() && missing.clone().acceptable().is_some();
     let next_step =
         advice!("Replace no control-plane node of {} until that is solved. Then check again:", cluster.name)
             .command(context.shell.audit(Some(&cluster.name)))

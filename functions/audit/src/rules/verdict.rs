@@ -74,7 +74,7 @@ fn finding(context: &Context, cluster: &AuditedCluster) -> Option<Finding> {
     has_evidence.then(|| of_records(context, cluster).1)?
 }
 
-fn recent_check<'a>(context: &Context, cluster: &AuditedCluster<'a>) -> Option<&'a Check> {
+pub fn recent_check<'a>(context: &Context, cluster: &AuditedCluster<'a>) -> Option<&'a Check> {
     cluster.check().filter(|check| context.now <= check.began_at + CHECK_VALID_FOR)
 }
 

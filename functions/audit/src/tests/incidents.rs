@@ -360,7 +360,8 @@ fn a_fault_of_the_state_store_is_not_over_because_its_rule_cannot_look() {
     let no_keyset: Change = |world| world.kops().keys().etags.clear();
     let no_keys: Change = |world| {
         let store = &mut world.kops().store;
-        store.lost_files = Some(LostFiles { folder: store.found_in[0].clone(), may_have_versions: true });
+        store.lost_files =
+            Some(LostFiles { folder: store.found_in[0].clone(), may_have_versions: true, keys_folder: None });
     };
     let no_config: Change = |world| world.kops().keys().needs_encryption_config = Some(true);
     let rows: [(&str, Change, Change); 4] = [

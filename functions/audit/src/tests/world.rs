@@ -296,7 +296,8 @@ impl World {
         let (from, to) = (jiff::civil::date(2026, 11, 22), TimeZone::UTC.to_datetime(self.now).date());
         let origin =
             Origin { account: String::new(), region: String::new(), made_at: self.now, version: String::new() };
-        let (mut report, mut counted) = (Report::new(from, origin), BTreeSet::new());
+        let (mut report, mut counted) =
+            (Report::new(from, origin, self.memory.of(&None).last_audit_at), BTreeSet::new());
         for day in days(from, to) {
             report.add(day, self.journal.get(&day).cloned().unwrap_or_default(), &mut counted);
         }

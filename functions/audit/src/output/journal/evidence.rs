@@ -1,16 +1,17 @@
 //! What the journal records for an auditor: the findings, what is kept, and how much could have been lost.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use etcd_backup_core::day::start_of;
-use etcd_backup_core::dlm::ScheduleKind;
+use etcd_backup_core::day::day_of;
+use etcd_backup_core::dlm::{Policy, SCHEDULE_NAME, ScheduleKind};
+use etcd_backup_core::format::count;
+use etcd_backup_core::state_store::{Days, KopsDays};
 use itertools::{Itertools, chain};
 use jiff::Timestamp;
-use jiff::civil::Date;
 
 use crate::facts::cluster::AuditedCluster;
 use crate::memory::history::AUDITED_EVERY;
-use crate::memory::journal::{DAY, Entry, Kept, minutes};
+use crate::memory::journal::{Entry, Gap, Kept, OtherSchedule};
 use crate::model::Subject;
 use crate::model::finding::Finding;
 use crate::model::kind::{Kind, Severity};
@@ -18,9 +19,6 @@ use crate::model::source::EC2;
 use crate::model::source::Source::{Snapshots, StateStore};
 use crate::rules::Results;
 use crate::track::Context;
-
-/// A time without a new backup, or without an audit.
-pub type Gap = (Timestamp, Timestamp);
 
 /// The findings that are sent, or were. Without its records, the audit sends each finding at once.
 ///
@@ -68,6 +66,11 @@ pub fn add_kept(entry: &mut Entry, context: &Context, cluster: &AuditedCluster) 
             .is_some()
             .then(|| volumes.all(|volume| volume.encryption.is_some()))
             .or(old.is_encrypted),
+        other_schedules: match context.account.policy() {
+            _ if is_by_others => Vec::new(),
+            Some(policy) => other_schedules(policy),
+            None => old.other_schedules.clone(),
+        },
     };
     let replicated_at =
         context.account.replicas.get(&cluster.name).and_then(|replica| replica.as_ref().ok()?.latest_backup);
@@ -81,8 +84,13 @@ pub fn add_kept(entry: &mut Entry, context: &Context, cluster: &AuditedCluster) 
 ///
 /// kops thins out its backups after an hour, so older gaps would look longer than they were. For the same reason,
 /// `began_at` is the start of the longest gap that an earlier audit has seen.
-pub fn new_gaps(context: &Context, subject: &Subject, began_at: Option<Timestamp>) -> Vec<Gap> {
-    let (now, last_audit_at) = (context.now, context.account.memory.of(&None).last_audit_at);
+pub fn new_gaps(
+    context: &Context,
+    subject: &Subject,
+    last_audit_at: Option<Timestamp>,
+    began_at: Option<Timestamp>,
+) -> Vec<Gap> {
+    let now = context.now;
     let Some(name) = subject else { return Vec::from_iter(last_audit_at.map(|at| (at, now))) };
     let is_listed = context.sources.has_all(subject, &[Snapshots, StateStore]);
     let Some(cluster) = context.clusters.get(name).filter(|cluster| is_listed && cluster.deletion().is_none()) else {
@@ -90,20 +98,35 @@ pub fn new_gaps(context: &Context, subject: &Subject, began_at: Option<Timestamp
     };
     let began_at = began_at.filter(|at| Some(*at) > cluster.deleted_at());
     let since = last_audit_at.unwrap_or(now - AUDITED_EVERY);
-    let newest_first =
-        cluster.backups.iter().map(|backup| backup.at.min(now)).merge_by(began_at, |one, other| one > other);
+    let counted = cluster.backups.iter().filter(|backup| !cluster.data.doubted.contains(&backup.id));
+    let newest_first = counted.map(|backup| backup.at.min(now)).merge_by(began_at, |one, other| one > other);
     let gaps = chain!([now], newest_first).tuple_windows().map(|(to, from)| (from, to));
     gaps.take_while(|(_, to)| *to >= since.min(now)).collect()
 }
 
-/// A gap counts for a day with the length that it has reached by the end of that day.
-pub fn add_gaps(entry: &mut Entry, gaps: &[Gap], day: Date) {
-    let (start, end) = (start_of(day), start_of(day) + DAY);
-    for (from, to) in gaps.iter().filter(|(from, to)| *from < end && *to >= start) {
-        let gap = (*from, end.min(*to));
-        // Otherwise the entry would be written again for a second more.
-        if entry.longest_gap.map(minutes) < Some(minutes(gap)) {
-            entry.longest_gap = Some(gap);
-        }
-    }
+/// Adds the days of kops's backups that an audit of today has found to be gone.
+pub fn add_lost_days(entry: &mut Entry, context: &Context, cluster: &AuditedCluster) {
+    let Some(ledger) = &context.tracked(cluster).kops_days else { return };
+    let gone = |ledger: &KopsDays| ledger.lost().map_or_default(|lost| BTreeSet::from_iter(lost.gone.iter()));
+    let known = context.account.memory.of(&Some(cluster.name.clone())).kops_days.as_ref().map_or_default(gone);
+    // The audit that has found them may have failed to write the journal.
+    let of_today = ledger.deleted.iter().filter(|(_, at)| day_of(**at) == day_of(context.now)).map(|(day, _)| *day);
+    let earlier = entry.lost_kops_days.iter().flat_map(Days::iter);
+    entry.lost_kops_days = Some(chain!(earlier, of_today, &gone(ledger) - &known).collect());
+}
+
+/// Those that take snapshots of the same volumes as the main schedule.
+fn other_schedules(policy: &Policy) -> Vec<OtherSchedule> {
+    let others = policy.details.schedules().iter().filter(|schedule| schedule.name() != Some(SCHEDULE_NAME));
+    let described = others.filter_map(|schedule| {
+        let rule = schedule.retain_rule()?;
+        let retention = match rule.count().filter(|count| *count > 0) {
+            Some(number) => count(number as usize, "snapshot"),
+            None => {
+                count(rule.interval()? as usize, rule.interval_unit()?.as_str().to_lowercase().trim_end_matches('s'))
+            }
+        };
+        Some(OtherSchedule { name: schedule.name()?.to_owned(), retention })
+    });
+    described.collect()
 }

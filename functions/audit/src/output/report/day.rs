@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcd_backup_core::dlm::runs::DUE_AFTER;
-use etcd_backup_core::format::{reported, utc};
+use etcd_backup_core::format::{reported, sanitize, utc};
 use etcd_backup_core::ids::BackupId;
 use itertools::{Itertools, chain};
 use jiff::civil::Date;
@@ -13,11 +13,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
 use crate::memory::history::{AUDITED_EVERY, End};
-use crate::memory::journal::{Entry, IncidentEntry, Presence, RestoreEntry, RunResult, Trial, minutes, was_open_on};
+use crate::memory::journal::{
+    Entry, IncidentEntry, OtherSchedule, Presence, RestoreEntry, RunResult, Trial, minutes, was_open_on,
+};
 use crate::model::cause::Cause;
 use crate::model::key::FindingKey;
 use crate::model::kind::{Kind, Severity};
 use etcd_backup_core::day::day_of;
+
+/// After a longer time without an audit, the backups may have stopped and gone on unnoticed.
+const UNAUDITED_MINUTES_MAX: i64 = 120;
 
 /// Without a record, all that is optional is `None`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -54,6 +59,12 @@ pub struct Day {
     pub deletion_accepted_at: Option<Timestamp>,
     pub deletion_accepted_by: Option<String>,
     pub unrecorded_because: Option<NoRecord>,
+    #[serde(default)]
+    pub lost_kops_days: Option<usize>,
+    #[serde(default)]
+    pub stopped: Option<bool>,
+    #[serde(default)]
+    pub other_schedules: Vec<OtherSchedule>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -87,7 +98,7 @@ pub enum DayVerdict {
     #[strum(to_string = "with warnings")]
     Warning,
     Bad,
-    /// Nothing was wrong, but no audit has seen a check of that day pass, or has judged a run.
+    /// Nothing was wrong, but the audits have stopped, or have seen no check of that day pass, or haven't judged a run.
     Unproven,
     Excluded,
     Deleted,
@@ -155,8 +166,11 @@ impl Day {
         let (daily_run, drill) = (runs.clone().max().unwrap_or(DailyRun::NotDue), entry.drills.values().max().copied());
         // Until the check of this day, an audit relies on that of the day before.
         let is_checked = entry.check == Some(Trial::Passed) || day == day_of(now);
-        let is_proven =
-            entry.was_restorable && is_checked && daily_run != DailyRun::Unknown && !of_account.is_unreadable;
+        let is_proven = entry.was_restorable
+            && is_checked
+            && daily_run != DailyRun::Unknown
+            && !of_account.is_unreadable
+            && of_account.unaudited_minutes(day) <= UNAUDITED_MINUTES_MAX;
         let drills = entry.drills.iter().map(|(at, result)| Drill {
             started_at: *at,
             result: *result,
@@ -195,6 +209,9 @@ impl Day {
             deletion_accepted_at,
             deletion_accepted_by: by.flatten(),
             unrecorded_because: None,
+            lost_kops_days: entry.lost_kops_days.map(|days| days.len()),
+            stopped: entry.was_stopped,
+            other_schedules: entry.kept.other_schedules,
         };
         Self { verdict: row.judge(is_proven, !of_account.incidents.is_empty()), ..row }
     }
@@ -294,6 +311,12 @@ impl fmt::Display for RestoreEntry {
             self.ended_at.map(|at| format!(", ended at {}", utc(at))),
         );
         write!(f, "{id} at {}{} ({})", utc(self.started_at), details.format(""), self.result)
+    }
+}
+
+impl fmt::Display for OtherSchedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", sanitize(&self.name), sanitize(&self.retention))
     }
 }
 

@@ -14,6 +14,9 @@ use crate::output::text::limited;
 
 /// How many dates, incidents or restores a line has.
 const ITEMS_MAX: usize = 7;
+/// An auditor must know what a verdict rests on.
+pub const PROOF: &str = "A check reads a whole backup, and plans its restore. A drill also builds the volumes from it, \
+                         but doesn't start etcd.";
 
 impl Report {
     pub(crate) fn heading(&self) -> String {
@@ -61,7 +64,10 @@ fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
     let recorded = days.iter().filter(|day| day.state.is_some()).count();
     let incidents = ReportedIncident::joined(days.iter().flat_map(|day| &day.incidents));
     let or_none = |label: &str, line: Option<String>| line.unwrap_or_else(|| format!("{label}: none"));
-    let (lost, roots) = (sum(|day| day.lost_snapshots), sum(|day| day.deleted_root_snapshots));
+    let lost = |field, noun| Some(sum(field)).filter(|number| *number > 0).map(|number| count(number, noun));
+    let lost_snapshots = lost(|day| day.lost_snapshots, "snapshot");
+    let lost_days = lost(|day| day.lost_kops_days, "day").map(|days| format!("{days} of kops's backups"));
+    let roots = sum(|day| day.deleted_root_snapshots);
     let longest =
         |label: &str, field: fn(&Day) -> Option<i64>| line(label, days.iter().filter_map(field).max().map(in_words));
     let drills = days.iter().flat_map(|day| &day.drills);
@@ -73,7 +79,9 @@ fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
         reasons,
         line("Warnings", BTreeSet::from_iter(days.iter().flat_map(|day| &day.warnings)).into_iter().map(<&str>::from)),
         line("Deleted on purpose", days.iter().filter_map(accepted_deletion)),
+        line("Stopped on", dates(|day| day.stopped == Some(true))),
         line("Retention", retention(days)),
+        line("Other schedules", days.iter().flat_map(|day| &day.other_schedules).map(ToString::to_string).unique()),
         last.oldest_backup.map(|at| format!("Oldest backup: {}", utc(at))),
         days.iter()
             .filter_map(|day| day.encrypted)
@@ -90,7 +98,7 @@ fn of_cluster(verdict: Option<Verdict>, days: &[Day]) -> String {
             dates(|day| day.locked_until.is_some()).count(),
             count(recorded, "day")
         )),
-        (lost > 0).then(|| format!("Deleted too early: {}", count(lost, "snapshot"))),
+        line("Deleted too early", chain!(lost_snapshots, lost_days)),
         Some(or_none("Incidents", line("Incidents", &incidents))),
         Some(or_none("Restores", line("Restores", RestoreEntry::joined(days.iter().flat_map(|day| &day.restores))))),
         (roots > 0).then(|| format!("Cleaned up: {} of root volumes that had expired", count(roots, "snapshot"))),

@@ -5,7 +5,7 @@ use etcd_backup_core::cluster::Cluster;
 use etcd_backup_core::event::{Action, Event};
 use etcd_backup_core::health::unread_replacements;
 use etcd_backup_core::ids::ClusterName;
-use etcd_backup_core::restore::{Check, DataToWrite, Drift, Plan, Problem, Restore, Stage};
+use etcd_backup_core::restore::{Check, DataToWrite, Drift, Plan, Problem, Restore, Stage, Warning};
 use etcd_backup_records::Remembered;
 use itertools::Itertools;
 
@@ -32,7 +32,7 @@ impl World {
             if !run.is_off {
                 records.accepted = backups.accepted_after_check(outcome.as_ref().ok().map(|plan| &plan.backup), None);
                 records.verifications = backups.known;
-                records.stored_keysets = records.keysets(&etcd).with(&keys, now).unwrap_or(records.keysets(&etcd));
+                records.stored_keysets = records.keysets().with(&keys, now).unwrap_or(records.keysets());
                 let event = Event::new(Action::Plan, &name);
                 records.check = Some(Check { event, began_at: now, outcome });
             }
@@ -70,7 +70,8 @@ impl World {
             }
             (None, Some((backup, metadata))) => {
                 let data = DataToWrite { metadata, etcd_version: String::new(), drift: Drift::default() };
-                Ok(Plan { began_at: self.now, made_at: self.now, backup, data: Some(data), ..plan(NOW) })
+                let (at, preventable_holds) = (self.now, self.clusters[name].holds.clone());
+                Ok(Plan { began_at: at, made_at: at, backup, data: Some(data), preventable_holds, ..plan(NOW) })
             }
         };
         (outcome, backups)
@@ -81,7 +82,10 @@ impl World {
         let mut data = self.records().accepted.as_ref().unwrap().data.clone().unwrap();
         let written = DataToWrite { metadata: data.clone(), etcd_version: String::new(), drift: Drift::default() };
         let (id, now) = (self.new_id("r").as_str().into(), self.now);
-        let mut restore = Restore::new(Plan { id, began_at: now, made_at: now, data: Some(written), ..plan(NOW) }, now);
+        let keys = self.state_store(&"k8s".into()).keys;
+        let warnings = Vec::from_iter(self.records().keysets().missing(&keys).map(Warning::KeysetsMissing));
+        let mut restore =
+            Restore::new(Plan { id, began_at: now, made_at: now, data: Some(written), warnings, ..plan(NOW) }, now);
         let done_at = self.advance("1m").now;
         restore.begin_stage(Stage::Done, done_at);
         let records = self.records();
@@ -105,6 +109,9 @@ impl World {
             None => Accepted::deletion(now),
         };
         let records = self.records();
+        let is_rebuild =
+            accepted.data.as_ref().is_none_or(|data| records.accepted.iter().any(|it| it.is_foreign(data)));
+        records.accepted_days.rebuilt_at = is_rebuild.then_some(now).or(records.accepted_days.rebuilt_at);
         records.check.take_if(|_| accepted.starts_afresh);
         records.accepted = Some(accepted);
         self.advance("1m")

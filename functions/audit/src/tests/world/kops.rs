@@ -7,7 +7,7 @@ use etcd_backup_core::backup::{BackupMetadata, Reason, Verification};
 use etcd_backup_core::cluster::tags::{CLUSTER, CLUSTER_OWNED, ETCD, NAME, ROLE_CONTROL_PLANE, ROLE_MASTER};
 use etcd_backup_core::cluster::{Attachment, ControlPlaneNode, Volume, is_quorum};
 use etcd_backup_core::ids::{BackupId, ClusterName, VolumeId};
-use etcd_backup_core::restore::Problem;
+use etcd_backup_core::restore::{Hold, Problem, Warning};
 use etcd_backup_core::state_store::{
     BACKUP, BACKUP_DATA, BackupStore, CREATED, Keys, ListedKeys, LostFiles, S3Prefix, SPEC, Spec, StateStore,
 };
@@ -32,6 +32,8 @@ pub struct Kops {
     pub store: StateStore,
     /// Why its check fails, whatever its backups are.
     pub refusal: Option<Problem>,
+    /// What its check finds that would hold a restore.
+    pub holds: Vec<(Hold, Warning)>,
 }
 
 impl Kops {
@@ -73,6 +75,7 @@ impl World {
             files: [CREATED.to_owned(), SPEC.to_owned()].into(),
             created_at: Some(now),
             future_written_at: None,
+            archived: Default::default(),
             is_spec_invalid: false,
             backup_interval: None,
             expirations: BTreeMap::new(),
@@ -109,6 +112,7 @@ impl World {
             backup_contents: None,
             store,
             refusal: None,
+            holds: Vec::new(),
         };
         self.clusters.insert(name.into(), kops);
         self.create_volumes(name, false);
@@ -221,7 +225,8 @@ impl World {
     /// `kops delete cluster`
     pub fn delete_cluster(&mut self, name: &str) -> &mut Self {
         let kops = self.clusters.get_mut(&name.into()).unwrap();
-        let lost_files = Some(LostFiles { folder: kops.store.found_in[0].join(name), may_have_versions: true });
+        let lost_files =
+            Some(LostFiles { folder: kops.store.found_in[0].join(name), may_have_versions: true, keys_folder: None });
         let emptied = |store: &BackupStore| BackupStore { files: [].into(), created_at: None, ..store.clone() };
         let backup_stores = kops.store.backup_stores.iter().map(emptied).collect();
         kops.store =
