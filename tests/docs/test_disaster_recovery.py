@@ -316,7 +316,7 @@ def test_a_backup_store_in_another_bucket_needs_a_statement_in_its_policy(aws, c
         assert re.search("s3://moved/.*that bucket's policy", " ".join(text.split())) and newest not in text
 
     # In one account, a bucket's policy that names a role counts like a policy of that role.
-    [statement] = blocks("docs/guides/deploy.md", "Use a state store in another account", "json")
+    statement, _ = blocks("docs/guides/deploy.md", "Use a state store in another account", "json")
     statement = json.loads(statement.replace(SOURCE, "moved"))
     del statement["Principal"]
     aws.allow("restore", [*policies("restore", aws.default_settings() | aws.settings), {"Statement": [statement]}])

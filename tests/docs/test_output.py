@@ -7,7 +7,7 @@ import subprocess
 import textwrap
 import time
 from contextlib import ExitStack, contextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -320,7 +320,7 @@ def test_one_lost_member(aws, tmp_path):
     options = ["--initial-cluster", ",".join(f"{name}={url}" for name, url in peers.items())]
 
     with Page(aws, "docs/runbooks/one-lost-member.md") as page, ExitStack() as running:
-        _, backup, _, terminate, health, remove, last_backup = blocks(page.path)
+        _, backup, _, terminate, health, remove, last_backup, _ = blocks(page.path)
         assert "main/c" in page.run("audit", code=3)
         run_bash(aws, backup)
         cluster.update_by_kops()
@@ -352,7 +352,8 @@ def test_change_members(aws, tmp_path, members, staying, are_nodes_gone):
     cluster, going = deploy(aws, members=members), members.removeprefix(staying)
     wait_until(aws, cluster, "22 09:15")
     with Page(aws, "docs/runbooks/change-members.md") as page:
-        prepare, health, remove, listing, _, _, find, untag, audit, *_ = blocks(page.path, "Shrink the control plane")
+        prepare, health, remove, listing, _, _, find, audit, *_ = blocks(page.path, "Shrink the control plane")
+        [untag] = blocks("docs/runbooks/one-lost-member.md", "Take a volume out of the cluster")
         run_bash(aws, f"set -e\n{prepare}")
         for prefix, port in {"etcd": "", "etcd-events": blocks("docs/guides/etcdctl.md")[-1]}.items():
             with started(tmp_path, [f"{prefix}-{name}" for name in members]) as etcd:
@@ -425,8 +426,8 @@ def test_costs(aws):
 def test_report(aws):
     aws.settings["DRILL_INTERVAL_DAYS"] = "7"
     cluster = deploy(aws, control_plane_nodes=1)
-    for day in (23, 24):
-        wait_until(aws, cluster, f"{day} 07:45")
+    for step in range(17):
+        wait_until(aws, cluster, f"{datetime(2026, 11, 23, 7, 45) + timedelta(minutes=90 * step):%d %H:%M}")
         aws.invoke("restore", SCHEDULED_EVENT)
         aws.invoke("audit", {"alert": "changes"})
     with Page(aws, "docs/guides/report.md") as page:

@@ -64,7 +64,7 @@ def test_terraform_gives_the_member_a_blank_volume(aws, tmp_path):
 
 @pytest.mark.parametrize("fault", ["damaged", "emptied"])
 def test_the_warning_about_one_of_three_members_ends_without_a_restore(aws, stack, tmp_path, fault):
-    [untag] = [block for block in blocks("docs/runbooks/alerts.md", "not_restorable") if "delete-tags" in block]
+    [untag] = blocks("docs/runbooks/one-lost-member.md", "Take a volume out of the cluster")
     cluster = stack.add_cluster(control_plane_nodes=3)
     # A new volume may lack the data for 30 minutes.
     assert stack.run(minutes=45) == []

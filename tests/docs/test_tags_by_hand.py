@@ -1,22 +1,30 @@
 """The commands with which the runbooks take kops's tags off a volume, and give them back."""
 
-import pytest
+import re
 
-from harness.shell import blocks, run_bash
+from harness.programs import require
+from harness.shell import blocks, run_bash, run_with_real_cli, section
 
 EXAMPLE = "vol-0123456789abcdef0"
 
 
-@pytest.mark.parametrize("step", [("lost-data.md", "5. Replace the emptied member"), ("alerts.md", "not_restorable")])
-def test_nodes_lose_a_volume_and_find_it_again(aws, step):
+def test_nodes_lose_a_volume_and_find_it_again_with_the_tags_of_the_table(aws):
+    require("aws")
     cluster = aws.cluster()
-    volume = cluster.volumes["main/a"]
+    volume = cluster.volumes["main/b"]
     before = dict(aws.ec2.tags[volume])
-    [untag] = blocks(f"docs/runbooks/{step[0]}", step[1])
+    [untag] = blocks("docs/runbooks/one-lost-member.md", "Take a volume out of the cluster")
     run_bash(aws, untag.replace(EXAMPLE, volume))
-    assert not cluster.findable().get("main/a")
-    [tag] = blocks("docs/runbooks/no-quorum.md", "If the volumes lack tags")
-    run_bash(aws, tag.replace(EXAMPLE, volume))
+    assert not cluster.findable().get("main/b")
+    page = "docs/runbooks/no-quorum.md", "If the volumes lack tags"
+    rows = re.findall(r"^ *\| (`.*`) \| `(.*?)`", section(*page), re.MULTILINE)
+    table = {key.strip("`"): value for keys, value in rows for key in keys.split(", ")}
+    show, add = blocks(*page)
+    shown = run_with_real_cli(show.replace(EXAMPLE, volume), aws.environment_of("person"))
+    for key, value in table.items():
+        if f'"{key}"' not in shown:
+            command = add.replace("k8s.io/role/master", key).replace('"1"', f'"{value}"')
+            run_bash(aws, f"VOLUME={volume}\n{command}")
     assert aws.ec2.tags[volume] == before
 
 

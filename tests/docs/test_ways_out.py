@@ -217,7 +217,7 @@ def test_members_whose_names_begin_with_a_hyphen_page_and_do_not_come_back(aws, 
     cluster.write_control_files("my-kops-state")
     cluster.write_spec(STORE)
     cluster.back_up()
-    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}"]
+    assert stack.run(minutes=30) == [f"CRITICAL: not restorable for {NAME}", "WARNING: volume tag wrong"]
     assert "main=-2a/-2a,-2b,-2c is malformed" in refusal(plan, aws, cluster).message
     cluster.lose_volumes()
     run(aws, "restore", "--yes")
