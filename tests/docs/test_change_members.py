@@ -14,7 +14,8 @@ pytestmark = pytest.mark.slow
 NAME = "k8s.mycompany.tld"
 SHRINKING = ("docs/runbooks/change-members.md", "Shrink the control plane")
 STEP_5, STEP_6 = re.split(r"\n### [56]\. ", section(*SHRINKING))[1:]
-*_, FIND, UNTAG, _, AUDIT, _ = blocks(*SHRINKING)
+*_, FIND, _, AUDIT, _ = blocks(*SHRINKING)
+[UNTAG] = blocks("docs/runbooks/one-lost-member.md", "Take a volume out of the cluster")
 
 
 @pytest.fixture
@@ -37,7 +38,7 @@ def check_of_step_5(aws, member):
 def check_of_step_6(aws):
     """The findings that the reader must solve first, in the last audit that the step asks for."""
     before, after = STEP_6.split(AUDIT)
-    [options] = re.findall("hasn't checked something. In that case, repeat the audit with `(.*?)`", before)
+    [options] = re.findall("hasn't checked something, repeat it with `(.*?)`", before)
     [(critical, prefix)] = re.findall(r"solve a critical \[`(\w+)`.* that begins with `(\w+)`", after)
     printed = run_bash(aws, f"{AUDIT.strip()} || [ $? = 3 ]")
     if re.search("(not|n't) checked", printed):

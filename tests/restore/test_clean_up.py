@@ -180,8 +180,9 @@ def test_60_days_with_the_defaults(aws):
         report
     )
     assert aws.invoke("audit", SCHEDULED_EVENT)["text"].startswith("OK")
-    assert "etcd backups: good in" in aws.messages[-1]["subject"]
     days = aws.invoke("audit", {"action": "report", "from": min(truth)})["days"]
+    assert {day["verdict"] for day in days[:-1]} == {"unproven"}, "no audit has run for most of each day"
+    assert not any(day["warnings"] or day["critical_findings"] for day in days)
     assert {day["day"]: [day[field] for field in FIELDS] for day in days} == truth
 
 

@@ -21,7 +21,7 @@ pub fn restore_commands(files: &ArchivedFiles, shell: &Shell) -> Advice {
         let restore = shell.s3("s3api restore-object").option("--bucket", &folder.bucket);
         restore.option("--key", format!("{}{file}", folder.prefix)).words("--restore-request Days=7")
     };
-    files.lines(command).into()
+    files.lines(command)
 }
 
 /// Why new control-plane nodes can't boot, or why etcd-manager would empty or overwrite their etcd.
