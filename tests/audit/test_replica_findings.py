@@ -90,7 +90,7 @@ def test_a_key_that_was_rotated_while_replication_was_off_is_missed(aws, stack, 
     replica.stop()
     write(aws, KEY, content=b"SECRET")
     replica.start()
-    assert stack.run(minutes=105) == [] and stack.text.startswith("OK")
+    assert stack.run(minutes=105) == [f"Keys of {NAME} were overwritten"] and stack.text.startswith("OK")
     assert stack.run(minutes=45) == [f"WARNING: replica incomplete for {NAME}"] and KEY in stack.text
     replica.copy_existing_files()
     assert findings(aws.invoke("audit", {})) == []

@@ -46,7 +46,10 @@ def journal_fails(aws):
 def test_counts_are_true_after_a_change_and_a_day_without_an_audit_has_no_record(aws, stack):
     stack.add_cluster()
     stack.run(minutes=15)
-    mornings(aws, stack, 2)
+    stack.skim_until("07:20")
+    stack.run(minutes=30)
+    stack.skim_until("00:05")
+    mornings(aws, stack)
     aws.advance(days=1)
     mornings(aws, stack)
     aws.settings["RETAIN_COUNT"] = "15"
@@ -54,9 +57,9 @@ def test_counts_are_true_after_a_change_and_a_day_without_an_audit_has_no_record
     aws.dlm_misses_runs = True
     mornings(aws, stack, 2)
     assert column(aws, "daily_run") == ["not_due", "taken", "taken", "no_record", "taken", "missed", "missed"]
-    assert column(aws, "verdict") == ["good", "good", "good", "no_record", "good", "bad", "bad"]
+    assert column(aws, "verdict") == ["good", "good", "unproven", "no_record", "unproven", "bad", "bad"]
     assert "Daily runs: 3 of 5\nMissed on: 2026-11-27, 2026-11-28" in report(aws)["text"] and " 4/6 " in stack.text
-    assert report(aws, to="2026-11-24")["verdict"] == "good" and report(aws, to="2026-11-26")["verdict"] == "incomplete"
+    assert report(aws, to="2026-11-23")["verdict"] == "good" and report(aws, to="2026-11-26")["verdict"] == "incomplete"
 
     rows = [*csv.DictReader(aws.command("report", NAME, "-o", "csv").stdout.splitlines())]
     days = json.loads(aws.command("report", "-o", "json").stdout)["days"]
@@ -90,7 +93,7 @@ def test_a_deleted_snapshot_counts_once_while_the_ledger_is_not_saved(aws, stack
 def test_a_day_whose_only_audit_came_before_its_check_is_unproven(aws, stack):
     cluster = stack.add_cluster()
     stack.run(minutes=15)
-    at_time(aws, "23:50")
+    stack.skim_until("23:50")
     stack.run(minutes=15)
     assert column(aws, "verdict") == ["good", "good"]
     cluster.lose_volumes("main/a")
@@ -210,7 +213,7 @@ def test_a_failure_of_the_journal_stops_no_alert_and_hides_no_incident(aws):
     aws.advance(days=1)
     fault.count = 0
     stack.run(minutes=15)
-    assert column(aws, "verdict") == ["bad", "no_record", "good"] and incidents(aws)[0]["end"] == "resolved"
+    assert column(aws, "verdict") == ["bad", "no_record", "unproven"] and incidents(aws)[0]["end"] == "resolved"
 
 
 def test_only_the_audit_writes_entries_which_expire_and_it_reads_two_days(aws, stack):

@@ -94,7 +94,7 @@ def test_a_deletion_on_purpose_makes_no_day_bad_and_leaves_no_rows(aws, stack):
     stack.run(minutes=45)
     assert "deleted on purpose" in stack.text
     for _ in range(2):
-        at_time(aws, "07:20")
+        stack.skim_until("07:20")
         stack.run(minutes=30)
     assert "deleted on purpose" not in stack.text
     whole = report(aws)
@@ -145,6 +145,6 @@ def test_a_cluster_that_is_created_before_midnight_has_a_good_first_day(aws, sta
     stack.run(minutes=15)
     stack.working.append(cluster)
     stack.run(hours=2)
-    at_time(aws, "07:20")
+    stack.skim_until("07:20")
     stack.run(minutes=30)
     assert [day["verdict"] for day in report(aws)["days"]] == ["good", "good"]

@@ -1,10 +1,12 @@
 """Each rule fires and clears with its own sources, whatever else fails. Two audits of one moment confirm nothing."""
 
 import json
+from itertools import product
 
 import pytest
 
 from harness.cases import cases
+from harness.kops_backups import FILES
 from harness.lambda_runtime import ROOT
 from harness.stack import STORE, Stack, at_time, down, metric
 
@@ -52,8 +54,8 @@ def test_volumes_that_lose_their_etcd_tag_page_once(aws):
     subjects = []
     for number in range(6):
         subjects += stack.run(minutes=15, only=AUDIT)
-        for etcd in ("main", "events"):
-            name = f"backups/etcd/{etcd}/{aws.now:%FT%TZ}-{number:06}/_etcd_backup.meta"
+        for etcd, file in product(("main", "events"), FILES):
+            name = f"backups/etcd/{etcd}/{aws.now:%FT%TZ}-{number:06}/{file}"
             aws.boto("s3").put_object(**cluster.file_in(STORE, name), Body="{}")
     assert len(pages(subjects)) == 1
 

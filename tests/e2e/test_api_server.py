@@ -786,7 +786,7 @@ def test_a_bad_upgrade_by_helm_is_undone_by_each_offered_command(k8s, tmp_path):
     upgrade("good")
     k8s.back_up()
     said = k8s.undelete("deployment/web configmap/settings -n store")
-    first, *others = [line for line in said.splitlines() if re.match(" *(helm|etcd-backup|kubectl) ", line)]
+    first, *others = [line for line in said.splitlines() if re.match(" *(helm|etcd-backup) ", line)]
     assert first.strip() == "helm rollback store 1 --namespace store" and others
     for number, command in enumerate([first, *others]):
         upgrade(f"bad{number}")

@@ -73,6 +73,13 @@ class Stack:
         subjects = (message["subject"].partition(f" in {aws.region}")[0] for message in aws.messages[earlier:])
         return [subject.replace(": reminder:", ":") for subject in subjects]
 
+    def skim_until(self, time: str) -> None:
+        """Like `at_time`, with just enough audits meanwhile to prove each day in a report."""
+        while (datetime.strptime(time, "%H:%M") - self.aws.now) % timedelta(days=1) > timedelta(minutes=105):
+            self.aws.advance(minutes=91)
+            self.run(minutes=STEP_MINUTES)
+        at_time(self.aws, time)
+
     def _invoke(self, function: str, event: Any) -> None:
         response = self.aws.invoke(function, event)
         if function == "audit":
