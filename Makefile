@@ -36,7 +36,7 @@ demo playground picture: .venv/installed
 	@PYTHONPATH=tests $(PYTHON) tools/demo/$@.py
 
 # The budget of calls to the emulated AWS. See tests/README.md.
-CALLS_MAX := 1240000
+CALLS_MAX := 1200000
 
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'

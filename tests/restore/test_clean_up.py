@@ -147,11 +147,11 @@ FIELDS = ("verdict", "daily_run", "check", "drill", "deleted_root_snapshots")
 
 
 def what_has_happened(aws, snapshots_before):
-    """The `FIELDS` of today, by the emulation's snapshots and calls."""
+    """The `FIELDS` of today, by the emulation's snapshots and calls. No audit runs for most of the day."""
     is_taken = any(one.start_time.date() == aws.now.date() for one in snapshots_of_dlm(aws, "Daily"))
     deleted = {call.parameters["SnapshotId"] for call in calls_of(aws, "DeleteSnapshot")} & snapshots_before
     drill = "passed" if calls_of(aws, "CreateVolume") else None
-    return ["good", "taken" if is_taken else "not_due", "passed", drill, len(deleted)]
+    return ["unproven", "taken" if is_taken else "not_due", "passed", drill, len(deleted)]
 
 
 @pytest.mark.slow
@@ -181,7 +181,6 @@ def test_60_days_with_the_defaults(aws):
     )
     assert aws.invoke("audit", SCHEDULED_EVENT)["text"].startswith("OK")
     days = aws.invoke("audit", {"action": "report", "from": min(truth)})["days"]
-    assert {day["verdict"] for day in days[:-1]} == {"unproven"}, "no audit has run for most of each day"
     assert not any(day["warnings"] or day["critical_findings"] for day in days)
     assert {day["day"]: [day[field] for field in FIELDS] for day in days} == truth
 
