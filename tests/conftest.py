@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from harness.aws import Aws
-from harness.cases import SLOW_FIXTURES, USUAL_CASES
+from harness.cases import USUAL_CASES
 from harness.invariants import RestoreRules
 from harness.lambda_runtime import ROOT
 from harness.programs import require
@@ -18,13 +18,11 @@ sys.path += [str(ROOT / "tools" / name) for name in ("acceptance", "demo")]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line(
-        "markers", "slow: takes seconds and is no feature's usual case, so `make test` leaves it out"
-    )
+    config.addinivalue_line("markers", "slow: is no feature's usual case, so `make test` leaves it out")
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
-    if SLOW_FIXTURES & {*item.fixturenames} and not USUAL_CASES & {item.originalname, item.path.name}:
+    if not USUAL_CASES & {item.originalname, item.path.name}:
         item.add_marker("slow")
 
 
