@@ -139,7 +139,8 @@ class Scenario:
         if all(len(ids) == 1 for ids in self.cluster.findable().values()):
             self.log.append("etcd is empty")
             names = [member.partition("/")[2] for member in sorted(self.members) if member.startswith("main/")]
-            self.cluster.replace_etcd({f"main/{name}": replaced_image("main", names, name) for name in names})
+            left = [name for name in names if f"main/{name}" in self.cluster.volumes]
+            self.cluster.replace_etcd({f"main/{name}": replaced_image("main", names, name) for name in left})
             self.next_day()
 
     def interfere(self):
