@@ -13,12 +13,12 @@ mod unchecked;
 use jiff::{SignedDuration, Timestamp};
 
 pub use self::backup_store::{
-    BACKUP, BACKUP_DATA, BACKUPS, BackupStore, BackupStoreProblem, COMMAND_WAITS, CREATED, CREATED_MISSING, KopsBackup,
-    Risk, SPEC,
+    ArchivedFiles, BACKUP, BACKUP_DATA, BACKUPS, BackupStore, BackupStoreProblem, COMMAND_WAITS, CREATED,
+    CREATED_MISSING, KopsBackup, Risk, SPEC,
 };
 pub use self::days::{KopsDays, Listing};
 pub use self::deletion::{Deletion, Files, LostFiles, in_other_region};
-pub use self::error::{ArchivedFiles, StateStoreError, StateStoreWarning, restore_commands};
+pub use self::error::{StateStoreError, StateStoreWarning, restore_commands};
 pub use self::keys::{ENCRYPTION_CONFIG, KEYSET, Keys, ListedKeys, MissingKeysets, PRIVATE_KEYS, is_key};
 pub use self::lost_days::{AcceptedDays, Days, LostDays};
 pub use self::s3_prefix::S3Prefix;

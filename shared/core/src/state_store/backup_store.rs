@@ -11,14 +11,16 @@ use jiff::civil::Date;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::error::ArchivedFiles;
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::cluster::{CLOCK_SKEW_MAX, Volume};
 use crate::day::day_of;
-use crate::format::sanitize;
+use crate::format::{Truncated, sanitize};
 use crate::ids::{BackupId, ClusterName, EtcdClusterName, time_of_kops_backup};
 use crate::shell::{Shell, ShellCommand};
+
+/// Files in a storage class such as `GLACIER`, each with its folder.
+pub type ArchivedFiles = Truncated<(S3Prefix, String), 20>;
 
 /// etcd-manager writes this file after it has created an etcd cluster. Without it, the etcd cluster counts as new.
 pub const CREATED: &str = "control/etcd-cluster-created";

@@ -2,18 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::backup_store::{BACKUPS, BackupStoreProblem};
+use super::backup_store::{ArchivedFiles, BACKUPS, BackupStoreProblem};
 use super::deletion::LostFiles;
 use super::keys::{ENCRYPTION_CONFIG, MissingKeysets, PRIVATE_KEYS};
 use super::s3_prefix::S3Prefix;
 use crate::advice::{Advice, advice};
 use crate::error::AwsError;
-use crate::format::{Truncated, list, sanitize};
+use crate::format::{list, sanitize};
 use crate::ids::{ClusterName, EtcdClusterName};
 use crate::shell::{Shell, ShellCommand};
-
-/// Files in a storage class such as `GLACIER`, each with its folder.
-pub type ArchivedFiles = Truncated<(S3Prefix, String), 20>;
 
 /// The commands that make archived files readable for a week.
 pub fn restore_commands(files: &ArchivedFiles, shell: &Shell) -> Advice {
