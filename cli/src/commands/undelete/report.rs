@@ -201,7 +201,7 @@ impl Report<'_> {
         let what = [
             &*format!("These objects belong to a Helm release: {objects}."),
             if has_claim {
-                "First create each deleted claim with kubectl, or Helm gives it an empty disk."
+                "First create each deleted claim with the commands below, or Helm gives it an empty disk."
             } else {
                 ""
             },

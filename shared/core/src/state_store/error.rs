@@ -46,9 +46,9 @@ impl StateStoreError {
                 list(stores)
             ),
             Self::Several(stores) => advice!(
-                "Several state stores have files of {cluster}: {}. If you are moving the state store, the nodes need the \
-                 old one until the spec no longer names it, not even in a backupStore, and all control-plane nodes have \
-                 been replaced since. Only then remove the old copy of the cluster's folder, or remove the old bucket \
+                "Several state stores have files of {cluster}: {}. If you are moving the state store, keep the old one \
+                 for now, because the nodes need it. First put the new bucket into the whole spec, also into each \
+                 backupStore. Then replace all control-plane nodes. Only then remove the old copy of the cluster's folder, or remove the old bucket \
                  from the stack's parameter StateStore. To restore before that, name \
                  only the right one, with --state and --local.",
                 list(stores)
