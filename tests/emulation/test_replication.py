@@ -2,6 +2,7 @@
 
 import pytest
 
+from harness.emulated_aws.permissions import read_policies
 from harness.replica import BUCKET, REGION, Replica, versions
 
 SOURCE = "my-kops-state"
@@ -57,7 +58,7 @@ def test_nothing_arrives_without_the_rule_or_a_permission(aws, s3, missing):
     {
         "rule": replica.stop,
         "role's policy": lambda: aws.boto("iam").delete_role_policy(RoleName="replication", PolicyName="replication"),
-        "bucket's policy": aws.foreign_buckets[BUCKET].statements.clear,
+        "bucket's policy": lambda: aws.foreign_buckets.update({BUCKET: read_policies([])}),
     }[missing]()
     s3.put_object(Bucket=SOURCE, Key="file")
     aws.advance(minutes=1)

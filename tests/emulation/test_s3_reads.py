@@ -1,4 +1,4 @@
-"""The emulation answers listings and HeadObject by itself. Its answers must be those of moto."""
+"""The emulation answers listings and plain reads by itself. Its answers must be those of moto."""
 
 from unittest.mock import patch
 
@@ -26,7 +26,7 @@ def s3(aws):
 
 
 def by_moto():
-    return patch.dict(OPERATIONS, {"s3:ListObjectsV2": None, "s3:HeadObject": None})
+    return patch.dict(OPERATIONS, {"s3:ListObjectsV2": None, "s3:HeadObject": None, "s3:GetObject": None})
 
 
 @pytest.mark.parametrize("size", [{}, {"MaxKeys": 2}, {"MaxKeys": 0}])
@@ -48,6 +48,26 @@ def test_a_file_has_the_same_headers(s3):
         with by_moto():
             motos = s3.head_object(Bucket="store", Key=name)
         assert ours | {"ResponseMetadata": None} == motos | {"ResponseMetadata": None}
+
+
+def test_a_file_has_the_same_content_and_checksum(s3):
+    def read(name):
+        try:
+            answer = s3.get_object(Bucket="store", Key=name)
+        except ClientError as error:
+            return error.response["Error"]["Code"]
+        return answer | {"ResponseMetadata": None, "Body": answer["Body"].read()}
+
+    ours = [*map(read, NAMES)]
+    with by_moto():
+        assert ours == [*map(read, NAMES)]
+    assert "InvalidObjectState" in ours and "NoSuchKey" in ours and ours[0]["ChecksumCRC32"]
+
+
+def test_a_range_and_a_condition_count(s3):
+    assert s3.get_object(Bucket="store", Key="a", Range="bytes=0-1")["Body"].read() == b"20"
+    with pytest.raises(ClientError, match="PreconditionFailed"):
+        s3.get_object(Bucket="store", Key="a", IfMatch="other")
 
 
 def test_an_empty_token_is_refused(s3):

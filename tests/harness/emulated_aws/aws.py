@@ -187,6 +187,8 @@ class EmulatedAws:
         # By cluster: what happens after a control-plane node has attached a volume. It gets the etcd cluster and the
         # volume's id.
         self.after_attaching: dict[str, Callable[[str, str], object]] = {}
+        # By request, what IAM has answered since its last change.
+        self.iam_answers: dict[bytes, Answer] = {}
         self.policies: dict[str, dlm.Policy] = {}
         # How long after its scheduled time a run of DLM begins: at least and at most. In reality, it may take an hour.
         self.dlm_delay_seconds = (120, 300)
@@ -210,6 +212,7 @@ class EmulatedAws:
         self.role_permissions: dict[str, Permissions] = {}
         # By function name: what a test allows instead.
         self.permissions: dict[str, Permissions] = {}
+        self._is_settled = True
         self._faults: list[Fault] = []
         self._actions: list[tuple[int, str, Callable[[], object]]] = []
         self.before_each_call: list[Callable[[Call], object]] = []
@@ -253,14 +256,16 @@ class EmulatedAws:
         give_up_at = time.monotonic() + real_seconds
         with self.server.lock:
             self._settle()
-        pause = 0.0
+        pause, calls = 0.0, len(self.calls)
         while True:
             with self.server.lock:
                 if self.server.failure:
                     raise self.server.failure
                 if until():
                     return
-                has_moved = self._skip_wait()
+                # A function that has just made a call most likely still works.
+                has_moved = calls == len(self.calls) and self._skip_wait()
+                calls = len(self.calls)
             if time.monotonic() > give_up_at:
                 raise TimeoutError(f"the condition is still false after {real_seconds} seconds")
             # Looking costs time, too. The longer the functions have worked, the less it matters when we notice the end.
@@ -279,6 +284,8 @@ class EmulatedAws:
                     return False
         if not self.server.is_idle():
             return False
+        if not self._is_settled:
+            self._settle()
         next_moment = min([self.clock.next_event(), *waits])
         if next_moment == datetime.max:
             raise TimeoutError("the condition is false, and nothing will happen any more")
@@ -289,6 +296,7 @@ class EmulatedAws:
         """Does what AWS and the control-plane nodes do by themselves: launches missing instances, and
         attaches volumes.
         """
+        self._is_settled = True
         control_plane.complete_launches(self)
         control_plane.replace_instances(self)
         control_plane.let_nodes_look(self)
@@ -455,7 +463,10 @@ class EmulatedAws:
             self._serve_function(call, function)
         else:
             request.close_connection()  # the function has been killed since it sent this
-        self._settle()
+        # What a test changes during another call can wait until time is skipped, unless earlier states are shown.
+        self._is_settled = False
+        if (call.is_write and call.service in ("autoscaling", "ec2")) or self.reads_lag_seconds or self.iam_lag_seconds:
+            self._settle()
 
     def _serve_function(self, call: Call, function: Any) -> None:
         self.calls.append(call)
@@ -499,6 +510,8 @@ class EmulatedAws:
             if call.service == "s3":
                 s3.check_region(self, call)
                 check_bucket_policies(self, call, bucket_policies or {})
+            if call.service == "iam" and call.is_write:
+                self.iam_answers.clear()
             if call.name == "ec2:CreateVolume":
                 ec2.check_new_volume(self, call.parameters)
             if permissions:

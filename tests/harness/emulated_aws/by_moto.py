@@ -12,6 +12,8 @@ import xmltodict
 from moto.autoscaling.responses import AutoScalingResponse
 from moto.core import DEFAULT_ACCOUNT_ID, responses
 from moto.core.request import Request
+from moto.dynamodb.comparisons import ConditionExpressionParser
+from moto.dynamodb.parsing.reserved_keywords import ReservedKeywords
 from moto.dynamodb.responses import DynamoHandler
 from moto.ec2.responses import EC2Response
 from moto.iam.responses import IamResponse
@@ -38,6 +40,11 @@ _RESPONSES = {
 responses.method_names_from_class = cache(responses.method_names_from_class)
 # moto would draw each letter by itself.
 responses.gen_amzn_requestid_long = lambda headers: secrets.token_hex(26)
+# moto would split the same few conditions into words again and again, and search a list for each word.
+_lex_condition = ConditionExpressionParser._lex_one_node
+_words = cache(lambda expression: _lex_condition(ConditionExpressionParser(None, None, None), expression))
+ConditionExpressionParser._lex_one_node = staticmethod(_words)
+ReservedKeywords.KEYWORDS = frozenset(ReservedKeywords.get_reserved_keywords())
 # Names in S3 may have control codes, which moto's XML writer would refuse.
 xmltodict._validate_text = lambda value, kind: value
 

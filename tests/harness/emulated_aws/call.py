@@ -1,8 +1,8 @@
 """Calls to AWS. botocore's service models are used to read HTTP requests and to write the answers."""
 
+import itertools
 import json
 import re
-import uuid
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, cached_property, lru_cache
@@ -18,6 +18,7 @@ from .server import Request
 
 _SIGNED = re.compile(r"Credential=([^/]+)/\d+/([^/]+)/([^/]+)/aws4_request")
 _HEADERS_OF_ATTEMPT = {"amz-sdk-invocation-id", "amz-sdk-request", "authorization", "x-amz-date", "x-amzn-trace-id"}
+_request_numbers = itertools.count()
 
 
 class AwsError(Exception):
@@ -57,7 +58,7 @@ class Call:
     listed: int = 0
     # Whether IAM denies a KMS key that EC2 only uses after it has answered.
     is_key_denied: bool = False
-    request_id: str = field(default_factory=lambda: str(uuid.uuid4()))
+    request_id: str = field(default_factory=lambda: f"5eedca11-0000-4000-8000-{next(_request_numbers):012x}")
 
     @cached_property
     def parameters(self) -> dict[str, Any]:
@@ -120,7 +121,7 @@ def read_call(request: Request, at: datetime) -> Call:
     access_key_id, region, service = signed.groups()
     if target := request.headers.get("x-amz-target"):
         operation = target.rpartition(".")[2]
-    elif request.method == "POST" and (action := re.match(rb"(?:.*&)?Action=(\w+)", request.body)):
+    elif request.method == "POST" and (action := re.match(rb"(?:.*&)??Action=(\w+)", request.body)):
         operation = action[1].decode()
     else:
         operation = _match_path(service, request.method, request.path)[0]
@@ -225,6 +226,19 @@ def _to_xml(shape: Shape, value: Any) -> str:
 def without_control_codes(xml: str) -> str:
     """AWS writes control codes in names and tags as references, such as `&#x1b;`."""
     return re.sub(r"[\0-\x08\x0b-\x1f]", lambda code: f"&#x{ord(code[0]):x};", xml)
+
+
+class Shared(list[Any]):
+    """A list that many items have, and that never changes. It is quick to recognize."""
+
+    _numbers = itertools.count()
+
+    def __init__(self, items: list[Any]) -> None:
+        super().__init__(items)
+        self._name = f"<list {next(self._numbers)}>"
+
+    def __repr__(self) -> str:
+        return self._name
 
 
 def _item_to_xml(shape: Shape, item: Any) -> str:

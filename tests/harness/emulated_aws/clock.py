@@ -81,7 +81,8 @@ class Page:
 
     def __init__(self) -> None:
         self._moved = os.eventfd(0, os.EFD_NONBLOCK)
-        file = os.memfd_create("emulated-clock")
+        with tempfile.TemporaryFile() as temporary:
+            file = os.dup(temporary.fileno())
         os.truncate(file, 16)
         self._memory = mmap.mmap(file, 16)
         # The process must inherit these.

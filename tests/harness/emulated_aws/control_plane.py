@@ -196,12 +196,11 @@ def let_nodes_look(aws: "EmulatedAws") -> None:
             for node in running_nodes(aws, cluster.name):
                 look_for_volumes(aws, cluster, node)
 
-    lacks = any(
+    if not aws.nodes_look_soon and any(
         _lacking(aws, cluster, node)
         for cluster in aws.watched_clusters.values()
         for node in running_nodes(aws, cluster.name)
-    )
-    if lacks and not aws.nodes_look_soon:
+    ):
         aws.nodes_look_soon = True
         aws.clock.after(aws.nodes_look_seconds, look)
 

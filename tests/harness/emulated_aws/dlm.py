@@ -13,6 +13,7 @@ import zlib
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from botocore.model import Shape
@@ -298,6 +299,7 @@ def next_run(create_rule: dict[str, Any], after: datetime) -> datetime:
     return first + ((after - first) // interval + 1) * interval
 
 
+@lru_cache(maxsize=10_000)
 def _next_run_of_cron(expression: str, after: datetime) -> datetime:
     minute, hour, *fields = expression.removeprefix("cron(").removesuffix(")").split()
     first = after.replace(hour=int(hour), minute=int(minute), second=0, microsecond=0)

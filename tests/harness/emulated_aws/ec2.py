@@ -10,7 +10,8 @@ from functools import lru_cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from .call import AwsError, Call
+from .by_moto import answer_by_moto
+from .call import Answer, AwsError, Call, Shared
 from .kms import key_for_ebs, key_state
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def volume_item(aws: "EmulatedAws", volume: Any) -> Item:
         ]
         if attachment
         else [],
-        "Tags": tag_list(aws.ec2.tags.get(volume.id, {})),
+        "Tags": _tags_of(aws, volume.id),
         "VolumeType": volume.volume_type,
         "Iops": volume.iops or (max(100, 3 * volume.size) if volume.volume_type == "gp2" else None),
         "Throughput": volume.throughput or (125 if volume.volume_type == "gp3" else None),
@@ -82,7 +83,7 @@ def snapshot_item(aws: "EmulatedAws", snapshot: Any) -> Item:
         "Encrypted": bool(snapshot.encrypted) and is_known,
         "KmsKeyId": snapshot.kms_key_id if is_known else None,
         "StorageTier": snapshot.storage_tier,
-        "Tags": tag_list(aws.ec2.tags.get(snapshot.id, {})),
+        "Tags": _tags_of(aws, snapshot.id),
     }
 
 
@@ -107,12 +108,21 @@ def instance_item(aws: "EmulatedAws", instance: Any) -> Item:
             }
             for name, device in instance.block_device_mapping.items()
         ],
-        "Tags": tag_list(aws.ec2.tags.get(instance.id, {})),
+        "Tags": _tags_of(aws, instance.id),
     }
 
 
 def tag_list(tags: dict[str, str]) -> list[dict[str, str]]:
     return [{"Key": key, "Value": value} for key, value in tags.items()]
+
+
+def _tags_of(aws: "EmulatedAws", id: str) -> Shared:
+    return _shared_tags(*aws.ec2.tags.get(id, {}).items())
+
+
+@lru_cache(maxsize=10_000)
+def _shared_tags(*tags: tuple[str, str]) -> Shared:
+    return Shared(tag_list(dict(tags)))
 
 
 # Describing: filters with wildcards, pages, unknown ids
@@ -203,6 +213,25 @@ def describe_instances(aws: "EmulatedAws", call: Call) -> Item:
     selected = _select(aws, call, "Instances", aws.shown("instances"))
     reservations = [{"OwnerId": aws.account, "Instances": [instance]} for instance in selected["Instances"]]
     return {"Reservations": reservations, "NextToken": selected["NextToken"]}
+
+
+def describe_protection(aws: "EmulatedAws", call: Call) -> Item | Answer:
+    """Answers for the two protections of an instance, several times faster than moto."""
+    id, attribute = call.parameters["InstanceId"], call.parameters["Attribute"]
+    name = {"disableApiTermination": "DisableApiTermination", "disableApiStop": "DisableApiStop"}.get(attribute)
+    if not name or call.region != aws.region:
+        return answer_by_moto(call)
+    return {"InstanceId": id, name: {"Value": aws.ec2.describe_instance_attribute(id, attribute)[1]}}
+
+
+def describe_template_versions(aws: "EmulatedAws", call: Call) -> Item | Answer:
+    """Answers for the versions of a launch template with an id, several times faster than moto."""
+    if call.parameters.keys() != {"LaunchTemplateId", "Versions"} or call.region != aws.region:
+        return answer_by_moto(call)
+    id, versions = call.parameters["LaunchTemplateId"], call.parameters["Versions"]
+    found = aws.ec2.describe_launch_template_versions(None, id, versions, None, None, len(versions))
+    items = [{"VersionNumber": version.number, "LaunchTemplateData": version.data} for _, version in found]
+    return {"LaunchTemplateVersions": [item | {"LaunchTemplateId": id} for item in items]}
 
 
 def describe_images(aws: "EmulatedAws", call: Call) -> Item:
@@ -513,6 +542,8 @@ OPERATIONS = {
         "DescribeVolumes": describe_volumes,
         "DescribeSnapshots": describe_snapshots,
         "DescribeInstances": describe_instances,
+        "DescribeInstanceAttribute": describe_protection,
+        "DescribeLaunchTemplateVersions": describe_template_versions,
         "DescribeImages": describe_images,
         "CreateSnapshot": create_snapshot,
         "CopySnapshot": copy_snapshot,

@@ -148,6 +148,13 @@ def create_role(aws: "EmulatedAws", call: Call) -> Answer:
     return answer_by_moto(call)
 
 
+def read_iam(aws: "EmulatedAws", call: Call) -> Answer:
+    """moto is slow to write these answers, and they stay the same until somebody writes to IAM."""
+    if call.request.body not in aws.iam_answers:
+        aws.iam_answers[call.request.body] = answer_by_moto(call)
+    return aws.iam_answers[call.request.body]
+
+
 def get_caller_identity(aws: "EmulatedAws", call: Call) -> dict[str, Any]:
     """Each function has a role that is named after it."""
     name = aws.functions[call.access_key_id].name if call.access_key_id in aws.functions else "tests"
@@ -173,6 +180,10 @@ OPERATIONS: dict[str, Any] = {
     "dynamodb:PutItem": write_item,
     "dynamodb:GetItem": read_item,
     "sts:GetCallerIdentity": get_caller_identity,
+    "iam:GetPolicy": read_iam,
+    "iam:GetPolicyVersion": read_iam,
+    "iam:GetRole": read_iam,
+    "iam:ListAttachedRolePolicies": read_iam,
     "iam:CreateRole": create_role,
     "iam:PutRolePermissionsBoundary": create_role,
 }

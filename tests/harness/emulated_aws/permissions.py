@@ -38,7 +38,7 @@ class Need(NamedTuple):
 
 @dataclass
 class Permissions:
-    """The statements of a function's policies, and which of them were used."""
+    """The statements of a function's policies, and which of them were used. Their actions must not change."""
 
     statements: list[dict[str, Any]]
     denied: list[Need] = field(default_factory=list)
@@ -46,6 +46,8 @@ class Permissions:
     used: set[tuple[int, str]] = field(default_factory=set)
     # AWS doesn't document whether the tags of StartSnapshot are checked with the condition key ec2:CreateAction.
     start_snapshot_sets_create_action: bool = False
+    # By action, the statements that name it.
+    _about: dict[str, list[int]] = field(default_factory=dict)
 
     def check(self, aws: "EmulatedAws", call: Call) -> None:
         """Raises AwsError if the call needs anything that isn't allowed."""
@@ -66,11 +68,10 @@ class Permissions:
         return self._is_allowed(self._applying(need))
 
     def _applying(self, need: Need) -> list[int]:
-        return [
-            index
-            for index, statement in enumerate(self.statements)
-            if _is_among(need.action, *_listed(statement["Action"])) and _applies(statement, need)
-        ]
+        if need.action not in self._about:
+            actions = enumerate(_listed(statement["Action"]) for statement in self.statements)
+            self._about[need.action] = [index for index, patterns in actions if _is_among(need.action, *patterns)]
+        return [index for index in self._about[need.action] if _applies(self.statements[index], need)]
 
     def _is_allowed(self, indexes: list[int]) -> bool:
         return bool(indexes) and all(self.statements[index]["Effect"] == "Allow" for index in indexes)

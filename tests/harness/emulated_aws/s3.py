@@ -6,7 +6,6 @@ LocalStack's test_s3 and test_s3_api for two things that moto gets right: a buck
 Status, and an archived file is refused with 403 InvalidObjectState.
 """
 
-import re
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -45,13 +44,17 @@ def answer(aws: "EmulatedAws", call: Call) -> Answer:
     is_usual = "FetchOwner" not in call.parameters and call.parameters.get("ContinuationToken") != ""
     if bucket and call.operation == "ListObjectsV2" and is_usual:
         return s3_reads.list_objects(bucket, call.parameters)
-    is_plain = bucket and call.operation == "HeadObject" and call.parameters.keys() == {"Bucket", "Key"}
-    if is_plain and not bucket.policy and isinstance(file := bucket.keys.get(name), FakeKey):
-        answer = s3_reads.head_object(file)
+    if bucket and call.operation == "GetBucketVersioning":
+        return s3_reads.get_versioning(bucket)
+    is_whole = not any(header.startswith(("range", "if-")) for header in call.request.headers)
+    is_plain = (
+        bucket and not bucket.policy and is_whole and call.parameters.keys() - {"ChecksumMode"} == {"Bucket", "Key"}
+    )
+    file = bucket.keys.get(name) if is_plain and call.operation in ("HeadObject", "GetObject") else None
+    if isinstance(file, FakeKey) and file.storage_class == "STANDARD" and not file.multipart:
+        answer = s3_reads.read_object(file, call)
     else:
         answer = answer_by_moto(call)
-    if call.operation == "GetBucketVersioning":  # moto gives the outer element another name than S3 does
-        answer.body = re.sub(rb"GetBucketVersioning\w+", b"VersioningConfiguration", answer.body)
     if call.operation in ("HeadObject", "GetObject") and answer.status == 200:
         if expirations := sorted(_expirations(bucket, name)):
             date, rule = expirations[0][0], quote(expirations[0][1])

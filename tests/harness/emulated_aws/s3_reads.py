@@ -1,4 +1,4 @@
-"""Answers S3's two most frequent calls from moto's state, several times faster than moto.
+"""Answers S3's most frequent calls from moto's state, several times faster than moto.
 
 Each audit lists hundreds of kops's backups. tests/emulation/test_s3_reads.py compares the answers with moto's.
 """
@@ -13,7 +13,7 @@ from xml.sax.saxutils import escape
 from moto.s3.models import FakeKey
 from moto.settings import get_s3_default_max_keys
 
-from .call import Answer, without_control_codes
+from .call import Answer, Call, without_control_codes
 
 
 def list_objects(bucket: Any, parameters: dict[str, Any]) -> Answer:
@@ -49,9 +49,19 @@ def list_objects(bucket: Any, parameters: dict[str, Any]) -> Answer:
     return Answer(200, {"Content-Type": "application/xml"}, body.encode())
 
 
-def head_object(file: Any) -> Answer:
+def read_object(file: Any, call: Call) -> Answer:
     headers = {**file.metadata, **file.response_dict, "Accept-Ranges": "bytes"}
-    return Answer(200, {name: str(value) for name, value in headers.items()}, b"")
+    if "ChecksumMode" in call.parameters and file.checksum_algorithm:
+        headers[f"x-amz-checksum-{file.checksum_algorithm.lower()}"] = file.checksum_value
+        headers |= {"x-amz-checksum-type": file.checksum_type} if file.checksum_type else {}
+    body = file.value if call.operation == "GetObject" else b""
+    return Answer(200, {name: str(value) for name, value in headers.items()}, body)
+
+
+def get_versioning(bucket: Any) -> Answer:
+    """moto gives the outer element another name than S3 does."""
+    body = f"<VersioningConfiguration>{_elements(Status=bucket.versioning_status)}</VersioningConfiguration>"
+    return Answer(200, {"Content-Type": "application/xml"}, body.encode())
 
 
 def _entries(bucket: Any, prefix: str, delimiter: str | None) -> dict[str, Any]:
