@@ -1,7 +1,7 @@
 """Gives converge random roles, policies and settings. The oracles know nothing of converge's rules.
 
 Without consent, no snapshot may be deleted sooner than before. That oracle lists the runs of each schedule, and finds
-the one that deletes each snapshot.
+the one that deletes each snapshot. functions/converge/src/tests/random.rs does the same with many more policies.
 
 With consent, converge may only write what its plan has shown. That oracle compares all that IAM and DLM return.
 
@@ -24,7 +24,7 @@ from harness.invariants import event_to_agree
 
 pytestmark = pytest.mark.slow
 
-SCENARIOS = int(os.environ.get("SCENARIOS", "8"))
+SCENARIOS = int(os.environ.get("SCENARIOS", "0"))
 POLICIES = 40
 ACCOUNTS = 15
 OURS = ["Daily 2 week etcd snapshots", "Hourly etcd snapshots"]
@@ -105,7 +105,7 @@ def deleted_sooner(before, after, now):
     return names
 
 
-@pytest.mark.parametrize("seed", range(SCENARIOS))
+@pytest.mark.parametrize("seed", range(SCENARIOS or 1))
 def test_without_consent_no_snapshot_is_deleted_sooner(aws, seed):
     rng, dlm = random.Random(seed), aws.boto("dlm")
     created = aws.invoke("converge", {})
@@ -262,7 +262,7 @@ def is_shown(plan, kind, path, old, new):
     )
 
 
-@pytest.mark.parametrize("seed", range(SCENARIOS))
+@pytest.mark.parametrize("seed", range(SCENARIOS or 8))
 def test_with_consent_only_what_was_shown_is_written(aws, seed):
     rng, changed = random.Random(seed), set()
     for _ in range(ACCOUNTS):

@@ -1,5 +1,7 @@
 //! Each test starts with correct resources, changes one thing, and compares the plan of `converge`.
 
+mod random;
+
 use aws_sdk_dlm::types::{CreateRule, CrossRegionCopyRule, Parameters, PolicyDetails, RetainRule, Schedule, Tag};
 use etcd_backup_aws::iam::Role;
 use etcd_backup_core::dlm::{DLM_POLICY_DESCRIPTION, ENABLED, MANAGED_BY, Policy};
