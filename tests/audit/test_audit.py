@@ -283,33 +283,6 @@ def test_a_copy_does_not_hide_a_wrong_tag_of_the_volume_that_is_kept(aws, is_att
     assert kinds(aws.invoke("audit", {})) == ["volume_tag_wrong"]
 
 
-@pytest.mark.slow
-def test_planned_changes_cause_no_findings(aws):
-    cluster = aws.cluster(control_plane_nodes=1)
-    settings = {}
-
-    def change_schedule():
-        settings.update({"START_TIME": "04:00", "INTERVAL_HOURS": "6"})
-        aws.plan_and_converge(settings=settings)
-
-    changes = {
-        0: lambda: aws.invoke("converge", {}),
-        33: lambda: aws.plan_and_restore({"cluster": cluster.name}),
-        60: change_schedule,
-        93: lambda: aws.plan_and_restore({"cluster": cluster.name}),
-        120: lambda: cluster.update_by_kops(control_plane_nodes=3),
-    }
-    for hour in range(7 * 24):
-        if hour in changes:
-            changes[hour]()
-        check_clusters(aws)
-        audit = aws.invoke("audit", {}, settings=settings)
-        assert not audit["findings"], f"hour {hour}: {audit['text']}"
-        aws.advance(hours=1)
-    assert audit["clusters"][0]["volumes"] == 6
-    assert audit["orphaned_snapshots"]["count"] > 0
-
-
 @pytest.mark.parametrize(("newer", "severity"), [("forbidden", "critical"), ("blank", "critical")])
 def test_one_good_check_does_not_hide_that_newer_backups_are_useless(aws, newer, severity):
     cluster = aws.cluster(control_plane_nodes=1)

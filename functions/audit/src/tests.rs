@@ -15,6 +15,7 @@ mod records;
 mod removed_members;
 mod reports;
 mod retention;
+mod routine;
 mod routing;
 mod sending;
 mod snapshot_tags;

@@ -40,37 +40,6 @@ fn denied(operation: &'static str) -> Option<Problem> {
 }
 
 #[test]
-fn routine_work_is_silent() {
-    let mut world = World::running(0, "abc", "");
-    world.add_cluster("dev", "a").dlm.delay = duration("50m");
-    assert_eq!(world.run("2h"), "");
-    // An audit sees each node of these rolling updates while it is gone.
-    for (name, member) in [("k8s", "a"), ("k8s", "b"), ("k8s", "c"), ("dev", "a")] {
-        world.advance("14m").detach(name, &format!("main/{member}")).detach(name, &format!("events/{member}"));
-        assert_eq!(world.run("15m"), "");
-        assert!(!world.text().starts_with("OK"));
-        world.advance("1m").attach(name, "");
-    }
-    assert_eq!(world.run("30m"), "");
-    assert!(world.text().starts_with("OK"));
-    assert_eq!(world.park().run("20h"), "");
-    assert!(world.text().contains("stopped"));
-    assert_eq!(world.advance("12m").unpark().run("2h"), "");
-    assert_eq!(world.restore().run("2h"), "");
-    assert_eq!(world.set("RETAIN_COUNT=20 START_TIME=03:00").converge().run("1d"), "");
-    assert!(world.text().starts_with("OK"));
-}
-
-#[test]
-fn a_cluster_that_is_started_just_before_the_daily_list_pages_nobody() {
-    let mut world = running();
-    assert_eq!(world.park().until("07:15").run("45m"), "");
-    world.advance("14m 55s").kops().desired_nodes = Some(1);
-    assert_eq!(world.run("15m") + &world.advance("2m").unpark().run("30m"), "");
-    assert!(world.text().starts_with("OK"));
-}
-
-#[test]
 fn a_short_retention_warns_once_and_does_not_delay_resolved() {
     let mut world = World::new("a", "INTERVAL_HOURS=1");
     assert_eq!(world.add_cluster("other", "a").run("1h"), "WARNING: lock failed");
