@@ -796,7 +796,6 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     cloudformation.boto("s3").create_bucket(
         Bucket="mycompany-etcd-backup", CreateBucketConfiguration={"LocationConstraint": "eu-west-2"}
     )
-    cloudformation.run("terraform", "validate", folder=tmp_path)
     cloudformation.run("terraform", "apply", "-auto-approve", folder=tmp_path)
     settings = cloudformation.settings()["audit"]
     assert (settings["RETAIN_COUNT"], settings["STATE_STORE"]) == ("20", "s3://my-kops-state")
@@ -811,15 +810,24 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
     (tmp_path / "main.tf").write_text(module.replace("}", f"  kms_key_arns = {json.dumps(keys)}\n}}"))
     assert f'"{",".join(keys)}"' in cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
 
-    for forgotten in ("", 'state_store = ""'):
-        (tmp_path / "main.tf").write_text(re.sub("state_store = .*", forgotten, module))
-        with pytest.raises(AssertionError, match="state_store"):
-            cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
+    # Terraform takes seconds to start, and names all wrong values at once.
+    wrong = {
+        "empty": re.sub("state_store = .*", 'state_store = ""', module),
+        "small": module.replace("}", "  restore_memory_size = 511\n}"),
+        "large": module.replace("}", "  restore_memory_size = 10241\n}"),
+    }
 
-    for size in (511, 10241):
-        (tmp_path / "main.tf").write_text(module.replace("}", f"  restore_memory_size = {size}\n}}"))
-        with pytest.raises(AssertionError, match="from 512 to 10240"):
-            cloudformation.run("terraform", "plan", "-no-color", folder=tmp_path)
+    def errors_of(code):
+        (tmp_path / "main.tf").write_text(code)
+        cloudformation.run("terraform", "get", folder=tmp_path)
+        with pytest.raises(AssertionError) as refusal:
+            cloudformation.run("terraform", "validate", "-no-color", folder=tmp_path)
+        return str(refusal.value)
+
+    errors = errors_of("".join(re.sub(r'module "\S+"', f'module "{name}"', code) for name, code in wrong.items()))
+    for part in ("var.state_store is", "memory_size is 511", "memory_size is 10241", "from 512 to 10240"):
+        assert part in errors
+    assert "state_store" in errors_of(re.sub("state_store = .*", "", module))
 
 
 def test_the_memory_of_restore_has_a_default_and_a_range(release):

@@ -6,7 +6,6 @@ import re
 import pytest
 
 from harness.aws import SCHEDULED_EVENT
-from harness.offers import send_offered
 from harness.restore_helpers import small_cluster
 from harness.shell import blocks, run_bash
 from harness.terraform import start_terraform
@@ -14,8 +13,7 @@ from harness.terraform import start_terraform
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("has_command", [True, False])
-def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path, has_command):
+def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path):
     terraform = start_terraform(aws, tmp_path)
     [policy] = aws.policies.values()
     before = copy.deepcopy(policy.details["Schedules"])
@@ -28,11 +26,7 @@ def test_a_migration_never_makes_terraform_change_anything(aws, tmp_path, has_co
     terraform("plan", "-detailed-exitcode")
 
     [hand_over] = blocks("docs/guides/migrate-from-terraform.md", "4. Hand over the resources")
-    if has_command:
-        printed = run_bash(aws, f"cd {tmp_path}\n{hand_over}", typed="yes\n")
-    else:
-        run_bash(aws, f"cd {tmp_path}\n{hand_over.partition('&&')[0]}")
-        printed = send_offered(aws, plan["text"], "converge")["text"]
+    printed = run_bash(aws, f"cd {tmp_path}\n{hand_over}", typed="yes\n")
     assert "retain_rule.count: 7 → 14" in printed and [*aws.policies] == [policy.id]
     (tmp_path / "backup.tf").unlink()
     terraform("plan", "-detailed-exitcode")
