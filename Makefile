@@ -36,7 +36,7 @@ demo playground picture: .venv/installed
 	@PYTHONPATH=tests $(PYTHON) tools/demo/$@.py
 
 # The budget of calls to the emulated AWS. See tests/README.md.
-CALLS_MAX := 1200000
+CALLS_MAX := 1165000
 
 .PHONY: test test-all
 test: PYTEST_FLAGS := -m 'not slow'
@@ -46,8 +46,7 @@ test-all: ## In CI: also the slow tests
 test test-all: .venv/installed .venv-sam/installed
 	cargo build --locked --all-targets
 	cargo test --locked --quiet
-	@# One more process than cores, because tests also wait for real servers.
-	$(PYTHON) -m pytest -q -rfEs -n $$(($$(nproc) + 1)) --maxprocesses 8 --dist worksteal $(PYTEST_FLAGS) tests
+	$(PYTHON) -m pytest -q -rfEs -n $$(nproc) --maxprocesses 8 --dist worksteal $(PYTEST_FLAGS) tests
 
 .PHONY: bench
 bench: .venv/installed ## Compare the speed with boto3, Terraform and etcdctl; ONLY=restore SIZE=8GiB runs one part

@@ -1,5 +1,6 @@
 """The fixtures of all tests. README.md describes how to write a test."""
 
+import os
 import sys
 from collections.abc import Iterator
 
@@ -19,6 +20,10 @@ sys.path += [str(ROOT / "tools" / name) for name in ("acceptance", "demo")]
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: is no feature's usual case, so `make test` leaves it out")
+    # A test and its programs take turns, thousands of times. That is cheaper on one core than across two.
+    if worker := os.environ.get("PYTEST_XDIST_WORKER"):
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[int(worker.removeprefix("gw")) % len(cores)]})
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

@@ -87,6 +87,8 @@ class Process:
                 "AWS_ACCESS_KEY_ID": self.access_key_id,
                 "AWS_SECRET_ACCESS_KEY": "function",
                 "SSL_CERT_FILE": _one_certificate().name,
+                # Lambda has two cores, although a process of the tests may only have one.
+                "TOKIO_WORKER_THREADS": str(max(len(os.sched_getaffinity(0)), 2)),
                 **self._clock.environment(),
                 **variables,
             }

@@ -1,6 +1,7 @@
 """Without a stack, a restore runs on a laptop. That may sleep for days during any call, or have a slow connection."""
 
 import json
+from datetime import timedelta
 
 import pytest
 
@@ -127,13 +128,30 @@ def test_all_commands_agree_on_how_an_abandoned_restore_has_ended(aws, before, s
     assert "unfinished" not in answer("audit")["text"] + answer("restore", "--dry-run")["text"]
 
 
-def test_a_slow_but_steady_transfer_is_not_cancelled(aws, tmp_path):
+def test_a_slow_but_steady_transfer_is_not_cancelled(aws, tmp_path, monkeypatch):
     aws.has_stack = False
     cluster = small_cluster(aws)
     put_on(aws, cluster, {"main/a": large_database.volume(tmp_path, 90 << 20)})
     cluster.back_up()
-    aws.after_each_call.append(lambda call: call.operation == "PutSnapshotBlock" and aws.advance(seconds=45))
+    serve, on_the_way = aws._serve_function, []
 
+    def arrive():
+        """Each block takes 45 seconds. The command sees the answer before the next one begins."""
+        aws.clock.move_to(aws.now + timedelta(seconds=44))
+        call, function = on_the_way.pop(0)
+        call.at = aws.now
+        serve(call, function)
+        if on_the_way:
+            aws.clock.after(1, arrive)
+
+    def send_slowly(call, function):
+        if call.operation != "PutSnapshotBlock":
+            return serve(call, function)
+        if not on_the_way:
+            aws.clock.after(1, arrive)
+        on_the_way.append((call, function))
+
+    monkeypatch.setattr(aws, "_serve_function", send_slowly)
     run = aws.command("restore", cluster.name, "--yes", "-o", "json")
     assert run.returncode == 0, run
     blocks = calls_of(aws, "PutSnapshotBlock")
