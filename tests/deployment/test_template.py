@@ -819,15 +819,14 @@ def test_terraform_deploys_a_release(cloudformation, tmp_path):
 
     def errors_of(code):
         (tmp_path / "main.tf").write_text(code)
-        cloudformation.run("terraform", "get", folder=tmp_path)
         with pytest.raises(AssertionError) as refusal:
-            cloudformation.run("terraform", "validate", "-no-color", folder=tmp_path)
+            cloudformation.run("sh", "-c", "terraform get -no-color && terraform validate -no-color", folder=tmp_path)
         return str(refusal.value)
 
     errors = errors_of("".join(re.sub(r'module "\S+"', f'module "{name}"', code) for name, code in wrong.items()))
     for part in ("var.state_store is", "memory_size is 511", "memory_size is 10241", "from 512 to 10240"):
         assert part in errors
-    assert "state_store" in errors_of(re.sub("state_store = .*", "", module))
+    assert '"state_store" is required' in errors_of(re.sub("state_store = .*", "", module))
 
 
 def test_the_memory_of_restore_has_a_default_and_a_range(release):
