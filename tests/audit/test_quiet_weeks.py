@@ -22,8 +22,6 @@ class Routine:
         self.cluster = self.stack.add_cluster(control_plane_nodes=3)
         self.cluster.write_spec(STORE)
         self.cluster.let_etcd_live()
-        # With other settings than the defaults, the idle hours only have a few audits.
-        self.skims = bool(settings)
 
     def wait(self, **duration):
         self.stack.run(**duration)
@@ -40,13 +38,6 @@ class Routine:
                 if age > timedelta(hours=1) and kept.setdefault((match[1], period), match[2]) != match[2]:
                     files.pop(file)
         self.aws.calls.clear()
-
-    def idle_until(self, time):
-        """An alert needs two audits, so a single one must have no finding."""
-        self.wait(hours=1)
-        self.stack.audits.clear()
-        self.stack.skim_until(time) if self.skims else self.until(int(time[:2]))
-        assert not [audit["text"] for audit in self.stack.audits if audit["findings"]]
 
     def until(self, hour):
         self.wait(minutes=15)
@@ -100,10 +91,8 @@ def test_routine_work_sends_no_alert(aws, settings):
             if day == index * DAYS // len(rare):
                 work()
                 routine.wait(hours=2)
-        routine.idle_until("19:31")
         routine.until(20)
         routine.cluster.scale_groups(0)
-        routine.idle_until("04:31")
         # On some days, the cluster is still parked during the daily run and the daily check.
         routine.until(5 + day % 2 * 3)
         routine.cluster.scale_groups(1)

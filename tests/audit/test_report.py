@@ -250,14 +250,14 @@ def test_what_is_refused(aws, stack):
 
 
 @pytest.mark.slow
-def test_a_month_of_500_clusters_comes_in_parts(aws):
+def test_a_quarter_of_500_clusters_comes_in_parts(aws):
     with large_account(aws, 1, days=1) as account:
         [entries] = account.journal.days.values()
         text = json.dumps(entries.pop("k000.mycompany.tld"))
         entries |= {f"k{n:03}.mycompany.tld": json.loads(text.replace("k000", f"k{n:03}")) for n in range(500)}
-        account.journal.repeat_last_day(31)
+        account.journal.repeat_last_day(92)
         first = min(account.journal.days)
         part = report(aws, **{"from": first})
         assert part["next_event"] and len(json.dumps(part)) < 5_000_000
         rows = aws.command("report", "--from", first, "-o", "csv").stdout.splitlines()
-    assert len({*rows}) == 1 + 500 * 31 and not [row for row in rows if "no_record" in row]
+    assert len({*rows}) == 1 + 500 * 92 and not [row for row in rows if "no_record" in row]
